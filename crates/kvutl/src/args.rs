@@ -59,11 +59,11 @@ pub(crate) enum Command {
     Backup(BackupCommand),
     /// Creates a kvd data directory from a stopped etcd member's data, including its latest writes
     Migrate(Migrate),
-    /// Prints the KV history hash of a snapshot file or a data directory
+    /// Hashes the keys and their history in a snapshot file or a data directory
     Hashkv {
         /// The file, or the data directory of a stopped member
         filename: PathBuf,
-        /// Maximum revision to hash (default: latest revision)
+        /// Hash the history up to this revision instead of the newest one
         #[arg(long, default_value_t = 0)]
         rev: i64,
     },
@@ -118,7 +118,7 @@ pub(crate) enum DumpCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Gets the status of a given snapshot file: hash, revision, total keys, total size, version
+    /// Shows a snapshot file's hash, revision, key count, size and version
     Status { filename: Vec<PathBuf> },
     /// Restores a snapshot of etcd or kvd to a kvd data directory
     Restore(Restore),
@@ -218,11 +218,11 @@ pub(crate) struct Restore {
 /// Flags that let watchers of the old cluster notice the restore.
 #[derive(Debug, Args)]
 pub(crate) struct Bump {
-    /// Amount by which to increase the latest revision after restore
+    /// Add this number to the restored revision
     #[arg(long, default_value_t = 0)]
     pub(crate) bump_revision: u64,
-    /// Mark the latest revision after restore as the point of scheduled compaction (required if
-    /// --bump-revision > 0, disallowed otherwise)
+    /// Treat the history before the bumped revision as compacted. This flag and --bump-revision require each
+    /// other
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true)]
     #[arg(default_value = "false", default_missing_value = "true", hide_default_value = true)]
     #[arg(value_name = "BOOL", value_parser = boolean)]
@@ -253,23 +253,23 @@ pub(crate) struct NewMember {
     /// True if the config file sets `force-new-cluster`.
     #[arg(skip)]
     pub(crate) is_forced: bool,
-    /// Path to the output data directory
+    /// The data directory to create
     #[arg(long)]
     pub(crate) data_dir: Option<PathBuf>,
     /// Path to the WAL directory (default: inside --data-dir)
     #[arg(long)]
     pub(crate) wal_dir: Option<PathBuf>,
-    /// Initial cluster configuration for restore bootstrap
+    /// All members of the new cluster, as NAME=PEER_URL, separated by commas
     #[arg(long, default_value_t = format!("default={DEFAULT_URL}"))]
     pub(crate) initial_cluster: String,
     /// Token from which the cluster and member IDs are derived. To replace a cluster, use TOKEN#SUFFIX with
     /// a suffix that is new for each attempt and the same on all members
     #[arg(long, default_value = "etcd-cluster")]
     pub(crate) initial_cluster_token: String,
-    /// List of this member's peer URLs to advertise to the rest of the cluster
+    /// The URLs at which its peers reach this member
     #[arg(long, default_value = DEFAULT_URL)]
     pub(crate) initial_advertise_peer_urls: String,
-    /// Human-readable name for this member
+    /// This member's name in --initial-cluster
     #[arg(long, default_value = "default")]
     pub(crate) name: String,
     /// Storage engine: redb or sled. It cannot be changed later

@@ -1,5 +1,4 @@
-//! Arguments of the `auth`, `user` and `role` commands. The help texts are copied from etcdctl, except for
-//! that of `auth apply`.
+//! Arguments of the `auth`, `user` and `role` commands.
 
 use std::ffi::OsString;
 
@@ -41,31 +40,31 @@ pub(crate) enum AuthCommand {
     /// Makes users, roles, quotas and rate limits match a file
     #[command(long_about = APPLY_LONG_HELP)]
     Apply(AuthApplyArgs),
-    /// Disables authentication
+    /// Turns authentication off, which gives every client full access
     Disable(PositionalArgs),
-    /// Enables authentication
+    /// Turns authentication on. The user root must exist and have the role root
     Enable(PositionalArgs),
-    /// Returns authentication status
+    /// Shows whether authentication is on
     Status(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum UserCommand {
-    /// Adds a new user
+    /// Creates a user without any roles
     Add(UserAddArgs),
-    /// Deletes a user
+    /// Removes a user's account
     #[command(override_usage = "delete <user name>")]
     Delete(PositionalArgs),
-    /// Gets detailed information of a user
+    /// Shows a user's roles
     Get(UserGetArgs),
-    /// Grants a role to a user
+    /// Gives a user the permissions of a role
     #[command(override_usage = "grant-role <user name> <role name>")]
     GrantRole(PositionalArgs),
-    /// Lists all users
+    /// Prints the name of every user
     List(PositionalArgs),
-    /// Changes password of user
+    /// Sets a new password for a user
     Passwd(UserPasswdArgs),
-    /// Revokes a role from a user
+    /// Takes a role away from a user
     #[command(override_usage = "revoke-role <user name> <role name>")]
     RevokeRole(PositionalArgs),
 }
@@ -75,13 +74,13 @@ pub(crate) enum UserCommand {
 pub(crate) struct UserAddArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Read password from stdin instead of interactive terminal
+    /// Prompt for the password. With --interactive=false, read it from standard input
     #[arg(long, default_value = "true")]
     pub(crate) interactive: bool,
-    /// Supply password from the command line flag
+    /// Use this password instead of prompting for one
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) new_user_password: String,
-    /// Create a user without password (CN based auth only)
+    /// Set no password, so that the user can log in only with a client certificate
     #[arg(long)]
     pub(crate) no_password: bool,
 }
@@ -91,7 +90,7 @@ pub(crate) struct UserAddArgs {
 pub(crate) struct UserGetArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Show permissions of roles granted to the user
+    /// Also list what each role permits
     #[arg(long)]
     pub(crate) detail: bool,
 }
@@ -101,27 +100,27 @@ pub(crate) struct UserGetArgs {
 pub(crate) struct UserPasswdArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// If true, read password from stdin instead of interactive terminal
+    /// Prompt for the password. With --interactive=false, read it from standard input
     #[arg(long, default_value = "true")]
     pub(crate) interactive: bool,
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum RoleCommand {
-    /// Adds a new role
+    /// Creates a role without any permissions
     #[command(override_usage = "add <role name>")]
     Add(PositionalArgs),
-    /// Deletes a role
+    /// Removes a role, and takes it away from its users
     #[command(override_usage = "delete <role name>")]
     Delete(PositionalArgs),
-    /// Gets detailed information of a role
+    /// Shows the keys that a role may read and write
     #[command(override_usage = "get <role name>")]
     Get(PositionalArgs),
-    /// Grants a key to a role
+    /// Gives a role read, write or readwrite access to a key or a range
     GrantPermission(GrantPermissionArgs),
-    /// Lists all roles
+    /// Prints the name of every role
     List(PositionalArgs),
-    /// Revokes a key from a role
+    /// Removes a role's access to a key or a range
     RevokePermission(RevokePermissionArgs),
 }
 
@@ -131,11 +130,10 @@ pub(crate) enum RoleCommand {
 pub(crate) struct GrantPermissionArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// grant a prefix permission
+    /// cover every key that starts with the given key
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// grant a permission of keys that are greater than or equal to the given key using byte
-    /// compare
+    /// cover the given key and every key that sorts after it
     #[arg(long)]
     pub(crate) from_key: bool,
 }
@@ -145,11 +143,10 @@ pub(crate) struct GrantPermissionArgs {
 pub(crate) struct RevokePermissionArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// revoke a prefix permission
+    /// remove a permission that was granted with --prefix
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// revoke a permission of keys that are greater than or equal to the given key using byte
-    /// compare
+    /// remove a permission that was granted with --from-key
     #[arg(long)]
     pub(crate) from_key: bool,
 }

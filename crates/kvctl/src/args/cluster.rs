@@ -1,4 +1,4 @@
-//! Arguments of the cluster maintenance commands. Most help texts are copied from etcdctl.
+//! Arguments of the cluster maintenance commands.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use crate::go_text::duration;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AlarmCommand {
-    /// Lists all alarms
+    /// Prints the active alarms and the members that raised them
     List(PositionalArgs),
-    /// Disarms all alarms
+    /// Clears the active alarms
     Disarm(PositionalArgs),
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct TakeOverArgs {
 /// The `endpoint` commands and the flag that they share.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct EndpointArgs {
-    /// use all endpoints from the cluster member list
+    /// contact every member of the cluster, instead of only --endpoints
     #[arg(long, global = true, action = ArgAction::SetTrue)]
     pub(crate) cluster: bool,
     #[command(subcommand)]
@@ -89,16 +89,16 @@ pub(crate) struct EndpointArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum EndpointCommand {
-    /// Checks the healthiness of endpoints specified in `--endpoints` flag
+    /// Tests whether each endpoint can serve requests
     Health(PositionalArgs),
-    /// Prints out the status of endpoints specified in `--endpoints` flag
-    #[command(long_about = "When --write-out is set to simple, this command prints out \
-        comma-separated status lists for each endpoint.\n\
-        The items in the lists are endpoint, ID, version, storage version, db size, in use, \
-        percentage not in use, quota, is leader, is learner, raft term, raft index, raft applied \
-        index, errors, downgrade target version, downgrade enabled.\n")]
+    /// Shows each endpoint's version, store size and Raft state
+    #[command(long_about = "Shows each endpoint's version, store size and Raft state.\n\n\
+        By default, each line has these columns, which --write-out=table labels:\n\
+        endpoint, ID, version, storage version, db size, in use, percentage not in use, quota,\n\
+        is leader, is learner, raft term, raft index, raft applied index, errors,\n\
+        downgrade target version, downgrade enabled.\n")]
     Status(PositionalArgs),
-    /// Prints the KV history hash for each endpoint in --endpoints
+    /// Hashes each endpoint's keys and their history, so that you can compare members
     Hashkv(HashKvArgs),
 }
 
@@ -106,7 +106,7 @@ pub(crate) enum EndpointCommand {
 pub(crate) struct HashKvArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// maximum revision to hash (default: latest revision)
+    /// hash the history up to this revision instead of the current one
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
@@ -114,25 +114,25 @@ pub(crate) struct HashKvArgs {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum MemberCommand {
-    /// Adds a member into the cluster
+    /// Registers a new member, and prints the settings to start it with
     Add(MemberAddArgs),
-    /// Lists all members in the cluster
-    #[command(long_about = "When --write-out is set to simple, this command prints out \
-        comma-separated member lists for each endpoint.\n\
-        The items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.\n")]
+    /// Shows the members with their IDs and URLs
+    #[command(long_about = "Shows the members with their IDs and URLs.\n\n\
+        By default, each line has these columns, which --write-out=table labels:\n\
+        ID, status, name, peer URLs, client URLs, and whether the member is a learner.\n")]
     List(MemberListArgs),
-    /// Promotes a non-voting member in the cluster
+    /// Makes a learner a voter
     #[command(
         override_usage = "promote <memberID|name>",
-        long_about = "Promotes a non-voting learner member to a voting one in the cluster.\n"
+        long_about = "Makes a learner a voter. The learner must have caught up with the leader.\n"
     )]
     Promote(PositionalArgs),
-    /// Removes a member from the cluster
+    /// Takes a member out of the cluster permanently
     #[command(override_usage = "remove <memberID|name>")]
     Remove(PositionalArgs),
     /// Removes and re-adds a member whose data is lost or damaged, and prints the flags to start it with
     Replace(MemberReplaceArgs),
-    /// Updates a member in the cluster
+    /// Changes a member's peer URLs
     Update(MemberUpdateArgs),
 }
 
@@ -140,7 +140,7 @@ pub(crate) enum MemberCommand {
 pub(crate) struct MemberListArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Linearizable(l) or Serializable(s)
+    /// l for a linearizable read, or s for a serializable one, which needs no quorum but may be stale
     #[arg(long, value_name = "string", default_value = "l")]
     pub(crate) consistency: String,
 }
@@ -150,14 +150,10 @@ pub(crate) struct MemberListArgs {
 pub(crate) struct MemberAddArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        help = "comma separated peer URLs for the new member."
-    )]
+    /// URLs at which its peers reach the new member, separated by commas
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) peer_urls: String,
-    /// indicates if the new member is raft learner
+    /// add the member as a learner, which receives the data but does not vote
     #[arg(long)]
     pub(crate) learner: bool,
 }
@@ -167,12 +163,8 @@ pub(crate) struct MemberAddArgs {
 pub(crate) struct MemberUpdateArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        help = "comma separated peer URLs for the updated member."
-    )]
+    /// the member's new peer URLs, separated by commas
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) peer_urls: String,
 }
 
@@ -181,7 +173,7 @@ pub(crate) struct MemberUpdateArgs {
 pub(crate) struct MemberReplaceArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// comma separated peer URLs for the new member (default: the old member's URLs)
+    /// the replacement's peer URLs, separated by commas (default: the old member's URLs)
     #[arg(long, value_name = "string")]
     pub(crate) peer_urls: Option<String>,
 }
@@ -190,7 +182,7 @@ pub(crate) struct MemberReplaceArgs {
 pub(crate) struct DefragArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// use all endpoints from the cluster member list
+    /// contact every member of the cluster, instead of only --endpoints
     #[arg(long)]
     pub(crate) cluster: bool,
 }
@@ -200,19 +192,19 @@ pub(crate) enum SnapshotCommand {
     /// Saves a snapshot of one member to the given file
     #[command(override_usage = "save <filename>")]
     Save(PositionalArgs),
-    /// Gets backend snapshot status of a given file
+    /// Shows a snapshot file's hash, revision, key count and size
     #[command(override_usage = "status <filename>")]
     Status(PositionalArgs),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum DowngradeCommand {
-    /// Validate downgrade capability before starting downgrade
+    /// Checks whether the cluster can be downgraded to this etcd version
     #[command(override_usage = "validate <TARGET_VERSION>")]
     Validate(PositionalArgs),
-    /// Start a downgrade action to cluster
+    /// Begins a downgrade to this etcd version
     #[command(override_usage = "enable <TARGET_VERSION>")]
     Enable(PositionalArgs),
-    /// Cancel the ongoing downgrade action to cluster
+    /// Abandons the current downgrade
     Cancel(PositionalArgs),
 }

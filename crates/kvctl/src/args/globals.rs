@@ -9,17 +9,17 @@ use super::common::parse_byte_count;
 use crate::failure::Failure;
 use crate::go_text::duration;
 
-/// The flags that every command accepts. Their names, defaults and help texts match etcdctl's.
+/// The flags that every command accepts. Their names and defaults match etcdctl's.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Globals {
-    /// gRPC endpoints
+    /// addresses of the members, separated by commas
     #[arg(long, global = true, hide = true, value_name = "strings",
           default_value = "127.0.0.1:2379", action = clap::ArgAction::Append)]
     endpoints: Vec<String>,
-    /// enable client-side debug logging
+    /// print the settings in use to standard error
     #[arg(long, global = true, hide = true)]
     pub(crate) debug: bool,
-    /// set the output format (fields, json, protobuf, simple, table)
+    /// print results as simple, table, json, fields or protobuf
     #[arg(
         short,
         long,
@@ -29,72 +29,64 @@ pub(crate) struct Globals {
         default_value = "simple"
     )]
     pub(crate) write_out: String,
-    /// print byte strings as hex encoded strings
+    /// show keys and values in hexadecimal
     #[arg(long, global = true, hide = true)]
     pub(crate) hex: bool,
-    /// dial timeout for client connections
+    /// how long to wait for a connection
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "2s",
           value_parser = duration::parse)]
     pub(crate) dial_timeout: Duration,
     /// True if the user set `--dial-timeout` explicitly.
     #[arg(skip)]
     pub(crate) is_dial_timeout_given: bool,
-    /// timeout for short running command (excluding dial timeout)
+    /// how long to wait for the answer to a request
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "5s",
           value_parser = duration::parse)]
     pub(crate) command_timeout: Duration,
     /// True if the user set `--command-timeout` explicitly.
     #[arg(skip)]
     pub(super) is_command_timeout_given: bool,
-    /// keepalive time for client connections
+    /// ping the server after a connection has been silent for this long
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "2s",
           value_parser = duration::parse)]
     pub(crate) keepalive_time: Duration,
-    /// keepalive timeout for client connections
+    /// close a connection if a ping stays unanswered for this long
     #[arg(long, global = true, hide = true, value_name = "duration", default_value = "6s",
           value_parser = duration::parse)]
     pub(crate) keepalive_timeout: Duration,
-    /// client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)
+    /// size of the largest request to send, in bytes (0 means 2 MiB)
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
           value_parser = parse_byte_count, allow_hyphen_values = true)]
     pub(crate) max_request_bytes: i64,
-    /// client-side response receive limit in bytes (if 0, it defaults to "math.MaxInt32")
+    /// size of the largest response to accept, in bytes (0 means 2 GiB)
     #[arg(long, global = true, hide = true, value_name = "int", default_value = "0",
           value_parser = parse_byte_count, allow_hyphen_values = true)]
     pub(crate) max_recv_bytes: i64,
-    /// disable transport security for client connections
+    /// connect without TLS, unless an https endpoint or another flag requires it
     #[arg(long, global = true, hide = true, default_value = "true")]
     insecure_transport: bool,
-    /// accept insecure SRV records describing cluster endpoints
+    /// also use the endpoints without TLS that --discovery-srv finds
     #[arg(long, global = true, hide = true, default_value = "true")]
     insecure_discovery: bool,
-    /// skip server certificate verification (CAUTION: this option should be enabled only for
-    /// testing purposes)
+    /// trust any server certificate, which lets others impersonate the server; only for tests
     #[arg(long = "insecure-skip-tls-verify", global = true, hide = true)]
     insecure_skip_tls_verify: bool,
-    /// identify secure client using this TLS certificate file
+    /// file with the client certificate for mTLS
     #[arg(long, global = true, hide = true, value_name = "string")]
     pub(crate) cert: Option<String>,
-    /// identify secure client using this TLS key file
+    /// file with the private key for --cert
     #[arg(long, global = true, hide = true, value_name = "string")]
     key: Option<String>,
-    /// verify certificates of TLS-enabled secure servers using this CA bundle
+    /// file with the CA certificates to trust
     #[arg(long, global = true, hide = true, value_name = "string")]
     cacert: Option<String>,
-    /// JWT token used for authentication (if this option is used, --user and --password should
-    /// not be set)
+    /// log in with this JSON Web Token instead of --user and --password
     #[arg(long, global = true, hide = true, value_name = "string")]
     auth_jwt_token: Option<String>,
-    #[arg(
-        long,
-        global = true,
-        hide = true,
-        value_name = "string",
-        help = "username[:password] for authentication (prompt if password is not supplied)"
-    )]
+    /// log in as name or name:password; without a password, kvctl asks for one
+    #[arg(long, global = true, hide = true, value_name = "string")]
     user: Option<String>,
-    /// password for authentication (if this option is used, --user option shouldn't include
-    /// password)
+    /// password for --user, which must then be only a name
     #[arg(long, global = true, hide = true, value_name = "string")]
     password: Option<String>,
     /// profile to read global flags from (see `kvctl profile`)
@@ -110,10 +102,10 @@ pub(crate) struct Globals {
     /// include no login.
     #[arg(skip)]
     pub(crate) connection_flags: String,
-    /// domain name to query for SRV records describing cluster endpoints
+    /// find the endpoints in this domain's DNS SRV records
     #[arg(short = 'd', long, global = true, hide = true, value_name = "string")]
     discovery_srv: Option<String>,
-    /// service name to query when using DNS discovery
+    /// suffix of the SRV service name, if the domain has several clusters
     #[arg(long, global = true, hide = true, value_name = "string")]
     discovery_srv_name: Option<String>,
 }

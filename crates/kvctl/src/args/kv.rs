@@ -1,4 +1,4 @@
-//! Arguments of the key, watch and lease commands. The help texts are copied from etcdctl.
+//! Arguments of the key, watch and lease commands.
 
 use std::ffi::OsString;
 
@@ -12,26 +12,26 @@ use super::extensions::{BackupSourceArgs, KubernetesViewArgs};
 pub(crate) struct GetArgs {
     #[arg(hide = true)]
     pub(crate) keys: Vec<OsString>,
-    /// Linearizable(l) or Serializable(s)
+    /// l for a linearizable read, or s for a serializable one, which needs no quorum but may be stale
     #[arg(long, value_name = "string", default_value = "l")]
     pub(crate) consistency: String,
-    /// Order of results; ASCEND or DESCEND (ASCEND by default)
+    /// Sort in this direction: ASCEND (the default) or DESCEND
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) order: String,
-    /// Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION
+    /// Sort by this field: KEY, VALUE, VERSION, CREATE or MODIFY
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) sort_by: String,
-    /// Maximum number of results
+    /// Print at most this many keys
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_decimal,
           allow_hyphen_values = true)]
     pub(crate) limit: i64,
-    /// Get keys with matching prefix
+    /// Read every key that starts with the given key
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// Get keys that are greater than or equal to the given key using byte compare
+    /// Read the given key and every key that sorts after it
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// Specify the kv revision
+    /// Read at this revision instead of the current one
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
@@ -43,35 +43,35 @@ pub(crate) struct GetArgs {
         help = "Read at this time instead of a revision: 10m, 3d, 07:00, or 2026-05-04T12:00:00 in UTC"
     )]
     pub(crate) at: String,
-    /// Get only the keys
+    /// Leave out the values
     #[arg(long)]
     pub(crate) keys_only: bool,
-    /// Get only the count
+    /// Count the keys instead of listing them (requires -w fields)
     #[arg(long)]
     pub(crate) count_only: bool,
-    /// Only write values when using the "simple" output format
+    /// Print the values without their keys (with -w simple)
     #[arg(long)]
     pub(crate) print_value_only: bool,
-    /// Minimum create revision
+    /// Skip keys that were created before this revision
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) min_create_rev: i64,
-    /// Maximum create revision
+    /// Skip keys that were created after this revision
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) max_create_rev: i64,
-    /// Minimum modification revision
+    /// Skip keys that were last changed before this revision
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) min_mod_rev: i64,
-    /// Maximum modification revision
+    /// Skip keys that were last changed after this revision
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) max_mod_rev: i64,
     /// Exit with code 7 if no key is found
     #[arg(long)]
     pub(crate) fail_if_missing: bool,
-    /// Use the RangeStream RPC
+    /// Receive the result in pieces, which suits large ranges
     #[arg(long)]
     pub(crate) stream: bool,
     #[command(flatten)]
@@ -88,19 +88,19 @@ pub(crate) struct GetArgs {
 pub(crate) struct PutArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// lease ID (in hexadecimal) to attach to the key
+    /// delete the key when the lease with this hexadecimal ID ends
     #[arg(long, value_name = "string", default_value = "0", allow_hyphen_values = true)]
     pub(crate) lease: String,
     /// attach the key to a new lease with this time to live: seconds, or a duration such as 10m
     #[arg(long, value_name = "duration", value_parser = parse_time_to_live)]
     pub(crate) ttl: Option<i64>,
-    /// return the previous key-value pair before modification
+    /// also print the key and the value that it had before
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,
-    /// updates the key using its current value
+    /// keep the key's value, for example to change only its lease
     #[arg(long)]
     pub(crate) ignore_value: bool,
-    /// updates the key using its current lease
+    /// keep the key attached to its lease
     #[arg(long)]
     pub(crate) ignore_lease: bool,
     /// write only if the key does not exist; otherwise exit with code 8
@@ -116,16 +116,16 @@ pub(crate) struct PutArgs {
 pub(crate) struct DelArgs {
     #[arg(hide = true)]
     pub(crate) keys: Vec<OsString>,
-    /// delete keys with matching prefix
+    /// delete every key that starts with the given key
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// return deleted key-value pairs
+    /// also print the deleted keys and their values
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,
-    /// delete keys that are greater than or equal to the given key using byte compare
+    /// delete the given key and every key that sorts after it
     #[arg(long)]
     pub(crate) from_key: bool,
-    /// delete range of keys
+    /// delete up to range_end without the warning and its two-second delay
     #[arg(long)]
     pub(crate) range: bool,
     /// delete only if the key has this mod revision; otherwise exit with code 8
@@ -145,7 +145,7 @@ fn parse_mod_revision(text: &str) -> Result<i64, String> {
 pub(crate) struct TxnArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Input transaction in interactive mode
+    /// Prompt for each part of the transaction
     #[arg(short, long)]
     pub(crate) interactive: bool,
 }
@@ -155,7 +155,7 @@ pub(crate) struct TxnArgs {
 pub(crate) struct CompactionArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// 'true' to wait for compaction to physically remove all old revisions
+    /// wait until the old revisions have been deleted from the store
     #[arg(long)]
     pub(crate) physical: bool,
 }
@@ -168,20 +168,20 @@ pub(crate) struct WatchArgs {
     pub(crate) keys: Vec<OsString>,
     #[arg(hide = true, last = true)]
     pub(crate) command: Vec<OsString>,
-    /// Interactive mode
+    /// Read watch and progress commands from standard input
     #[arg(short, long)]
     pub(crate) interactive: bool,
-    /// Watch on a prefix if prefix is set
+    /// Watch every key that starts with the given key
     #[arg(long)]
     pub(crate) prefix: bool,
-    /// Revision to start watching
+    /// Begin with the changes of this revision, which may be in the past
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
     /// first print the current values as PUT events, then every later change
     #[arg(long)]
     pub(crate) initial: bool,
-    /// get the previous key-value pair before the event happens
+    /// also print the value that the key had before each change
     #[arg(long = "prev-kv")]
     pub(crate) prev_kv: bool,
     /// print one line for each event, with the time and the old and new values
@@ -189,7 +189,7 @@ pub(crate) struct WatchArgs {
     pub(crate) diff: bool,
     #[command(flatten)]
     pub(crate) view: KubernetesViewArgs,
-    /// get periodic watch progress notification from server
+    /// ask the server to report its revision regularly while nothing changes
     #[arg(long)]
     pub(crate) progress_notify: bool,
     /// True if the command line contains `--`.
@@ -228,19 +228,19 @@ pub(crate) struct WatchLine {
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum LeaseCommand {
-    /// Creates leases
+    /// Starts a lease with the given time to live, and prints its ID
     #[command(override_usage = "grant <ttl>")]
     Grant(PositionalArgs),
-    /// Keeps leases alive (renew)
+    /// Renews a lease until kvctl is interrupted
     #[command(override_usage = "keep-alive [options] <leaseID>")]
     KeepAlive(LeaseKeepAliveArgs),
-    /// List all active leases
+    /// Prints the ID of every lease
     #[command(override_usage = "list")]
     List(PositionalArgs),
-    /// Revokes leases
+    /// Ends a lease and deletes its keys
     #[command(override_usage = "revoke <leaseID>")]
     Revoke(PositionalArgs),
-    /// Get lease information
+    /// Shows how much time a lease has left
     #[command(override_usage = "timetolive <leaseID> [options]")]
     Timetolive(LeaseTimeToLiveArgs),
 }
@@ -249,7 +249,7 @@ pub(crate) enum LeaseCommand {
 pub(crate) struct LeaseKeepAliveArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Resets the keep-alive time to its original value and exits immediately
+    /// Renew the lease once, then exit
     #[arg(long)]
     pub(crate) once: bool,
 }
@@ -258,7 +258,7 @@ pub(crate) struct LeaseKeepAliveArgs {
 pub(crate) struct LeaseTimeToLiveArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Get keys attached to this lease
+    /// Also list the lease's keys
     #[arg(long)]
     pub(crate) keys: bool,
 }
@@ -287,7 +287,7 @@ fn parse_lock_ttl(text: &str) -> Result<i64, String> {
 pub(crate) struct ElectArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// observation mode
+    /// print each leader without becoming a candidate
     #[arg(short, long)]
     pub(crate) listen: bool,
 }

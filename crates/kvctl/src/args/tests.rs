@@ -303,26 +303,27 @@ fn flags_of_a_command_may_stand_before_its_name() {
 fn help_has_cobras_layout() {
     assert_eq!(
         help(&["compaction", "--help"]),
-        "Compacts the event history in kvd\n\n\
+        "Discards the history before a revision\n\n\
          The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.\n\n\
          Usage:\n  kvctl compaction [options] <revision> [flags]\n\n\
          Flags:\n  -h, --help       help for compaction\n      \
-         --physical   'true' to wait for compaction to physically remove all old revisions\n\
+         --physical   wait until the old revisions have been deleted from the store\n\
          Use \"kvctl options\" for a list of global command-line options (applies to all \
          commands).\n"
     );
     assert_eq!(help(&["help", "mem", "list"]), help(&["member", "list", "-h"]));
     let member = help(&["member"]);
-    assert!(member.contains("Available Commands:\n  add         Adds"), "{member}");
+    assert!(member.contains("Available Commands:\n  add         Registers"), "{member}");
     let root = help(&[]);
-    assert!(root.contains("\nKey-value commands\n  compaction  Compacts"), "{root}");
+    assert!(root.contains("\nKey-value commands\n  compaction  Discards"), "{root}");
     let health = help(&["endpoint", "health", "--help"]);
-    assert!(health.contains("Global Flags:\n      --cluster   use all endpoints"), "{health}");
+    assert!(health.contains("Global Flags:\n      --cluster   contact every"), "{health}");
     let options = super::help::global_options_help();
     assert!(help(&["options", "--help"]).ends_with(&options));
     assert!(
         options.contains(
-            "      --endpoints strings            gRPC endpoints (default [127.0.0.1:2379])\n"
+            "      --endpoints strings            addresses of the members, separated by commas \
+             (default [127.0.0.1:2379])\n"
         ),
         "{options}"
     );

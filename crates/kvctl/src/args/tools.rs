@@ -1,4 +1,4 @@
-//! Arguments of `check`, `make-mirror` and `mirror`. The help texts of the first two are etcdctl's.
+//! Arguments of `check`, `make-mirror` and `mirror`.
 
 use std::ffi::OsString;
 
@@ -9,15 +9,11 @@ use super::common::parse_revision;
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum CheckCommand {
-    /// Check the performance of the cluster
+    /// Writes test keys, and judges the cluster's throughput and latency
     Perf(PerfArgs),
-    /// Check the memory usage of holding data for different workloads on a given server endpoint.
-    #[command(
-        about = "Check the memory usage of holding data for different workloads on a given \
-                 server endpoint.",
-        long_about = "If no endpoint is provided, localhost will be used. If multiple endpoints \
-                      are provided, first endpoint will be used."
-    )]
+    /// Writes test keys, and reports how much memory a member needs for them
+    #[command(long_about = "Writes test keys, and reports how much memory a member needs for \
+        them.\nOnly the member at the first endpoint is measured.")]
     Datascale(DatascaleArgs),
 }
 
@@ -26,25 +22,17 @@ pub(crate) enum CheckCommand {
 pub(crate) struct PerfArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "s",
-        help = "The performance check's workload model. Accepted workloads: s(small), m(medium), \
-                l(large), xl(xLarge). Different workload models use different configurations in \
-                terms of number of clients and expected throughput."
-    )]
+    /// Size of the test, which sets the number of clients and the write rate: s, m, l or xl
+    #[arg(long, value_name = "string", default_value = "s")]
     pub(crate) load: String,
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "/etcdctl-check-perf/",
-        help = "The prefix for writing the performance check's keys."
-    )]
+    /// Write the test keys under this prefix
+    #[arg(long, value_name = "string", default_value = "/etcdctl-check-perf/")]
     pub(crate) prefix: String,
-    #[arg(long, help = "Compact storage with last revision after test is finished.")]
+    /// Afterwards, discard the history of all keys in the cluster
+    #[arg(long)]
     pub(crate) auto_compact: bool,
-    #[arg(long, help = "Defragment storage after test is finished.")]
+    /// Afterwards, reclaim unused disk space
+    #[arg(long)]
     pub(crate) auto_defrag: bool,
 }
 
@@ -53,49 +41,38 @@ pub(crate) struct PerfArgs {
 pub(crate) struct MirrorArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// Key-value prefix to mirror
+    /// Copy only the keys under this prefix
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) prefix: OsString,
-    /// Specify the kv revision to start to mirror
+    /// Skip the initial copy, and replay the changes from this revision on
     #[arg(long, value_name = "int", default_value = "0", value_parser = parse_revision,
           allow_hyphen_values = true)]
     pub(crate) rev: i64,
-    #[arg(
-        long,
-        value_name = "uint",
-        default_value = "128",
-        value_parser = parse_unsigned,
-        help = "Maximum number of operations permitted in a transaction during syncing updates."
-    )]
+    /// Write at most this many changes per transaction to the destination
+    #[arg(long, value_name = "uint", default_value = "128", value_parser = parse_unsigned)]
     pub(crate) max_txn_ops: u64,
-    /// destination prefix to mirror a prefix to a different prefix in the destination cluster
+    /// Replace --prefix with this prefix in the copied keys
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_prefix: OsString,
-    /// mirror key-values to the root of the destination cluster
+    /// Strip --prefix from the copied keys
     #[arg(long)]
     pub(crate) no_dest_prefix: bool,
-    /// Identify secure client using this TLS certificate file for the destination cluster
+    /// File with the client certificate for the destination
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_cert: String,
-    /// Identify secure client using this TLS key file
+    /// File with the private key for --dest-cert
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_key: String,
-    /// Verify certificates of TLS enabled secure servers using this CA bundle
+    /// File with the CA certificates to trust for the destination
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_cacert: String,
-    /// Disable transport security for client connections
+    /// Connect to the destination without TLS, unless its URL or another flag requires it
     #[arg(long, default_value = "true")]
     pub(crate) dest_insecure_transport: bool,
-    // The help text is an attribute, because rustdoc would read `[:password]` in a doc comment as a link.
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "",
-        help = "Destination username[:password] for authentication (prompt if password is not supplied)"
-    )]
+    /// Log in to the destination as name or name:password; without a password, kvctl asks for one
+    #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_user: String,
-    /// Destination password for authentication (if this option is used, --user option shouldn't
-    /// include password)
+    /// Password for --dest-user, which must then be only a name. The source cluster uses --user instead
     #[arg(long, value_name = "string", default_value = "")]
     pub(crate) dest_password: String,
 }
@@ -150,19 +127,16 @@ fn parse_unsigned(text: &str) -> Result<u64, String> {
 pub(crate) struct DatascaleArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
-    /// The datascale check's workload model. Accepted workloads: s(small), m(medium), l(large),
-    /// xl(xLarge)
+    /// Size of the test, which sets the number of keys and clients: s, m, l or xl
     #[arg(long, value_name = "string", default_value = "s")]
     pub(crate) load: String,
-    #[arg(
-        long,
-        value_name = "string",
-        default_value = "/etcdctl-check-datascale/",
-        help = "The prefix for writing the datascale check's keys."
-    )]
+    /// Write the test keys under this prefix
+    #[arg(long, value_name = "string", default_value = "/etcdctl-check-datascale/")]
     pub(crate) prefix: String,
-    #[arg(long, help = "Compact storage with last revision after test is finished.")]
+    /// Afterwards, discard the history of all keys in the cluster
+    #[arg(long)]
     pub(crate) auto_compact: bool,
-    #[arg(long, help = "Defragment storage after test is finished.")]
+    /// Afterwards, reclaim unused disk space
+    #[arg(long)]
     pub(crate) auto_defrag: bool,
 }

@@ -1,4 +1,4 @@
-//! The clap definition of all top-level commands. Most help texts are copied from etcdctl.
+//! The clap definition of all top-level commands.
 
 use clap::{ArgAction, CommandFactory, Parser, Subcommand};
 use kvd_base::go::number;
@@ -25,7 +25,7 @@ use super::tools::{CheckCommand, MirrorArgs, MirrorCommand};
 #[derive(Parser, Debug)]
 #[command(
     name = "kvctl",
-    about = "A simple command line client for kvd and etcd3.",
+    about = "Reads and writes keys, and manages kvd and etcd clusters.",
     disable_help_subcommand = true,
     disable_version_flag = true,
     infer_subcommands = true
@@ -41,17 +41,17 @@ pub(crate) struct CommandLine {
 #[derive(Subcommand, Clone, Debug)]
 #[command(disable_help_subcommand = true)]
 pub(crate) enum Command {
-    /// Gets the key or a range of keys
+    /// Reads a key, a prefix or a range
     Get(GetArgs),
-    /// Puts the given key into the store
+    /// Sets a key's value
     #[command(long_about = PUT_LONG_HELP)]
     Put(PutArgs),
-    /// Removes the specified key or range of keys [key, range_end)
+    /// Deletes a key, a prefix, or a range up to but excluding range_end
     Del(DelArgs),
-    /// Txn processes all the requests in one transaction
+    /// Checks conditions, then reads and writes keys, in one atomic step
     #[command(long_about = TXN_LONG_HELP)]
     Txn(TxnArgs),
-    /// Compacts the event history in kvd
+    /// Discards the history before a revision
     #[command(long_about = COMPACTION_LONG_HELP)]
     Compaction(CompactionArgs),
     /// Lists and clears the alarms that block writes
@@ -65,23 +65,23 @@ pub(crate) enum Command {
     /// Measures the cluster's performance and memory use under a test load
     #[command(subcommand)]
     Check(CheckCommand),
-    /// Prints the version of kvctl
+    /// Shows kvctl's version
     Version(PositionalArgs),
-    /// Generate completion script
+    /// Prints a tab completion script for your shell
     #[command(long_about = COMPLETION_LONG_HELP,
               override_usage = "completion [bash|zsh|fish|powershell]")]
     Completion(PositionalArgs),
-    /// Show the global command-line flags
+    /// Lists the flags that every command accepts
     Options(PositionalArgs),
-    /// Help about any command
+    /// Explains a command and its flags
     #[command(override_usage = "help [command]")]
     Help(PositionalArgs),
-    /// Defragments the storage of the members at the given endpoints
+    /// Reclaims unused disk space at each endpoint
     Defrag(DefragArgs),
-    /// Transfers leadership to another member
+    /// Makes another member the leader
     #[command(override_usage = "move-leader <transferee-member-id|name>")]
     MoveLeader(PositionalArgs),
-    /// Watches events stream on keys or prefixes
+    /// Prints changes to keys as they happen
     Watch(WatchArgs),
     /// Grants, renews and revokes leases, which make keys expire
     #[command(subcommand)]
@@ -91,10 +91,10 @@ pub(crate) enum Command {
     Snapshot(SnapshotCommand),
     /// Copies keys and their changes to another cluster
     MakeMirror(Box<MirrorArgs>),
-    /// Acquires a named lock
+    /// Waits for a lock and holds it
     #[command(long_about = LOCK_LONG_HELP)]
     Lock(LockArgs),
-    /// Observes and participates in leader election
+    /// Campaigns in an election, or shows who leads it
     Elect(ElectArgs),
     /// Turns authentication on or off, and applies users and roles from a file
     #[command(subcommand)]
@@ -259,7 +259,7 @@ impl Command {
     }
 }
 
-const LOCK_LONG_HELP: &str = "Acquires a named lock and holds it until kvctl is interrupted or the given \
+const LOCK_LONG_HELP: &str = "Waits for a lock and holds it until kvctl is interrupted or the given \
     command exits.\n\n\
     The command gets the lock's key in ETCD_LOCK_KEY and its fencing token in KVD_FENCING_TOKEN.\n\
     SIGTERM is passed on to the command and its descendants, and the lock is held until they end.\n\
@@ -269,27 +269,23 @@ const SNAPSHOT_LONG_HELP: &str = "Saves a snapshot of a member's data\n\n\
     Restoring a snapshot requires kvutl, which works offline:\n\n\
     $ kvutl snapshot restore FILE --data-dir=DIR\n";
 
-const PUT_LONG_HELP: &str = "\nPuts the given key into the store.\n\n\
-    When <value> begins with '-', <value> is interpreted as a flag.\n\
-    Insert '--' for workaround:\n\n\
-    $ put <key> -- <value>\n$ put -- <key> <value>\n\n\
-    If <value> isn't given as a command line argument and '--ignore-value' is not specified,\n\
-    this command tries to read the value from standard input.\n\n\
-    For example,\n$ cat file | put <key>\nwill store the content of the file to <key>.\n";
+const PUT_LONG_HELP: &str = "Sets a key's value, and creates the key if it does not exist.\n\n\
+    Without a value or --ignore-value, kvctl stores its standard input.\n\
+    Write -- before a key or value that starts with a dash.\n\n\
+    $ kvctl put app/color blue\n\
+    $ kvctl put app/config < config.yaml\n\
+    $ kvctl put app/offset -- -5\n";
 
-const TXN_LONG_HELP: &str = "Txn reads multiple requests from standard input and applies them as a \
-    single atomic transaction.\n\n\
-    A transaction consists of three components, each ended by an empty line:\n\
-    1) a list of conditions,\n\
-    2) a list of requests to apply if all the conditions are true,\n\
-    3) a list of requests to apply if any condition is false.\n\n\
-    Example interactive stdin usage:\n\n---\nkvctl txn -i\n# compares:\nmod(\"key1\") > \"0\"\n\n\
-    # success requests (get, put, del):\nput key1 \"overwrote-key1\"\n\n\
-    # failure requests (get, put, del):\nput key1 \"created-key1\"\n\
-    put key2 \"some extra key\"\n---\n\n\
+const TXN_LONG_HELP: &str = "Checks conditions, then reads and writes keys, in one atomic step.\n\n\
+    Write three blocks to standard input, and end each with an empty line: the conditions,\n\
+    the get, put and del commands to run if they all hold, and the commands to run otherwise.\n\n\
+    This example changes a key if it is blue, and otherwise prints it:\n\n\
+    $ kvctl txn <<END\nval(\"app/color\") = \"blue\"\n\n\
+    put app/color green\n\n\
+    get app/color\n\nEND\n\n\
     Conditions: ver, create, mod, val or lease (\"key\"), then =, !=, > or <, then a quoted value.";
 
-const COMPACTION_LONG_HELP: &str = "Compacts the event history in kvd\n\n\
+const COMPACTION_LONG_HELP: &str = "Discards the history before a revision\n\n\
     The revision may be now, or a time such as 10m, 3d or 07:00. These imply --physical.";
 
 const FOLLOW_LONG_HELP: &str = "Controls a live migration or a standby (kvd --follow), and its cutover.\n\n\
@@ -373,7 +369,7 @@ const CERTS_LONG_HELP: &str = "Creates and renews certificates in a directory. T
     $ kvctl certs user root\n\
     $ kvctl certs renew\n";
 
-const COMPLETION_LONG_HELP: &str = "To load completions:\n\n\
+const COMPLETION_LONG_HELP: &str = "Prints a tab completion script. Load it as follows.\n\n\
     Bash:\n\n  $ source <(kvctl completion bash)\n\n\
     Zsh:\n\n  $ kvctl completion zsh > \"${fpath[1]}/_kvctl\"\n\n\
     fish:\n\n  $ kvctl completion fish | source\n\n\

@@ -9,12 +9,12 @@ pub(super) fn root_help() -> String {
     let mut rows: Vec<(String, &str)> =
         COMMANDS.iter().map(|command| (command.name.to_owned(), command.help)).collect();
     rows.push(("member".to_owned(), MEMBER_HELP));
-    rows.push(("help, h".to_owned(), "Shows a list of commands or help for one command"));
+    rows.push(("help, h".to_owned(), "explain a command and its flags"));
     let mut options: Vec<_> = GLOBAL_FLAGS.iter().map(flag_row).collect();
     options.push(("--help, -h".to_owned(), "show help".to_owned()));
     options.push(("--version, -v".to_owned(), "print the version".to_owned()));
     format!(
-        "NAME:\n   kvctl - A simple command line client for kvd and etcd.\n\nUSAGE:\n   kvctl \
+        "NAME:\n   kvctl - Uses the v2 API of kvd and etcd clusters.\n\nUSAGE:\n   kvctl \
          [global options] command [command options] [arguments...]\n\nVERSION:\n   \
          {ETCD_VERSION}\n\nCOMMANDS:\n{}\nGLOBAL OPTIONS:\n{}",
         format_table(rows),

@@ -53,39 +53,39 @@ const fn command(
 
 use FlagKind::{Bool, Duration, Int, Text};
 
-const TTL_FLAG: Flag = flag("ttl", "", Int, "0", "key time-to-live in seconds");
-const SORT_FLAG: Flag = flag("sort", "", Bool, "", "returns result in sorted order");
-const QUORUM_FLAG: Flag = flag("quorum", "q", Bool, "", "require quorum for get request");
-const AFTER_INDEX_FLAG: Flag = flag("after-index", "", Int, "0", "watch after the given index");
+const TTL_FLAG: Flag = flag("ttl", "", Int, "0", "expire after this many seconds");
+const SORT_FLAG: Flag = flag("sort", "", Bool, "", "sort the keys by name");
+const QUORUM_FLAG: Flag = flag("quorum", "q", Bool, "", "make the read linearizable");
+const AFTER_INDEX_FLAG: Flag = flag("after-index", "", Int, "0", "skip changes up to this index");
 
 // The global flags. The tables are formatted by hand, because rustfmt would put each field on a separate
 // line.
 #[rustfmt::skip]
 pub(super) const GLOBAL_FLAGS: &[Flag] = &[
     flag("debug", "", Bool, "",
-        "output cURL commands which can be used to reproduce the request"),
+        "print each request as a curl command"),
     flag("no-sync", "", Bool, "",
-        "don't synchronize cluster information before sending request"),
+        "use the given endpoints without asking for the member list"),
     flag("output", "o", Text, "\"simple\"",
-        "output response in the given format (simple, `extended` or `json`)"),
+        "print results in this `format`: simple, extended or json"),
     flag("discovery-srv", "D", Text, "",
-        "domain name to query for SRV records describing cluster endpoints"),
+        "find the endpoints in this domain's DNS SRV records"),
     flag("insecure-discovery", "", Bool, "",
-        "accept insecure SRV records describing cluster endpoints"),
-    flag("peers", "C", Text, "", "DEPRECATED - \"--endpoints\" should be used instead"),
-    flag("endpoint", "", Text, "", "DEPRECATED - \"--endpoints\" should be used instead"),
+        "also use the endpoints without TLS that --discovery-srv finds"),
+    flag("peers", "C", Text, "", "an older name for --endpoints"),
+    flag("endpoint", "", Text, "", "an older name for --endpoints"),
     flag("endpoints", "", Text, "",
-        "a comma-delimited list of machine addresses in the cluster (default: \
+        "URLs of the members, separated by commas (default: \
          \"http://127.0.0.1:2379,http://127.0.0.1:4001\")"),
-    flag("cert-file", "", Text, "", "identify HTTPS client using this SSL certificate file"),
-    flag("key-file", "", Text, "", "identify HTTPS client using this SSL key file"),
+    flag("cert-file", "", Text, "", "file with the client certificate for mTLS"),
+    flag("key-file", "", Text, "", "file with the private key for --cert-file"),
     flag("ca-file", "", Text, "",
-        "verify certificates of HTTPS-enabled servers using this CA bundle"),
+        "file with the CA certificates to trust"),
     flag("username", "u", Text, "",
-        "provide username[:password] and prompt if password is not supplied."),
-    flag("timeout", "", Duration, "2s", "connection timeout per request"),
+        "log in as name or name:password; without a password, kvctl asks for one"),
+    flag("timeout", "", Duration, "2s", "how long to wait for each connection"),
     flag("total-timeout", "", Duration, "5s",
-        "timeout for the command execution (except watch)"),
+        "how long the whole command may take, unless it is a watch"),
 ];
 
 /// etcdctl commands that kvctl recognises but does not implement.
@@ -93,68 +93,67 @@ pub(super) const UNSUPPORTED_COMMANDS: [&str; 5] = ["backup", "user", "role", "a
 
 #[rustfmt::skip]
 pub(super) const COMMANDS: &[Command] = &[
-    command("cluster-health", "check the health of the etcd cluster", " ", &[
-        flag("forever", "f", Bool, "", "forever check the health every 10 second until CTRL+C"),
+    command("cluster-health", "report whether each member is healthy", " ", &[
+        flag("forever", "f", Bool, "", "repeat every 10 seconds until interrupted"),
     ]),
-    command("mk", "make a new key with a given value", "<key> <value>", &[
-        flag("in-order", "", Bool, "", "create in-order key under directory <key>"), TTL_FLAG,
+    command("mk", "create a key, and fail if it exists", "<key> <value>", &[
+        flag("in-order", "", Bool, "", "add a sequentially numbered key to <key>"), TTL_FLAG,
     ]),
-    command("mkdir", "make a new directory", "<key>", &[TTL_FLAG]),
-    command("rm", "remove a key or a directory", "<key>", &[
-        flag("dir", "", Bool, "", "removes the key if it is an empty directory or a key-value pair"),
+    command("mkdir", "create a directory, and fail if it exists", "<key>", &[TTL_FLAG]),
+    command("rm", "delete a key, or with a flag, a directory", "<key>", &[
+        flag("dir", "", Bool, "", "delete an empty directory or a key"),
         flag("recursive", "r", Bool, "",
-            "removes the key and all child keys(if it is a directory)"),
-        flag("with-value", "", Text, "", "previous value"),
-        flag("with-index", "", Int, "0", "previous index"),
+            "delete a directory with everything in it"),
+        flag("with-value", "", Text, "", "only if the key has this value"),
+        flag("with-index", "", Int, "0", "only if the key last changed at this index"),
     ]),
-    command("rmdir", "removes the key if it is an empty directory or a key-value pair", "<key>",
+    command("rmdir", "delete an empty directory or a key", "<key>",
         &[]),
-    command("get", "retrieve the value of a key", "<key>", &[SORT_FLAG, QUORUM_FLAG]),
-    command("ls", "retrieve a directory", "[key]", &[
+    command("get", "print a key's value", "<key>", &[SORT_FLAG, QUORUM_FLAG]),
+    command("ls", "list a directory", "[key]", &[
         SORT_FLAG,
         flag("recursive", "r", Bool, "",
-            "returns all key names recursively for the given path"),
-        flag("p", "", Bool, "", "append slash (/) to directories"),
+            "also list its subdirectories"),
+        flag("p", "", Bool, "", "mark directories with a trailing /"),
         QUORUM_FLAG,
     ]),
     Command {
         name: "set",
-        help: "set the value of a key",
+        help: "write a key",
         args: "<key> <value>",
-        description: "Set sets the value of a key.\n\n   When <value> begins with '-', <value> is \
-                      interpreted as a flag.\n   Insert '--' for workaround:\n\n   $ set -- <key> \
-                      <value>",
+        description: "Creates or overwrites a key. If the value starts with a dash, write -- \
+                      first:\n\n   $ kvctl set -- offset -5",
         flags: &[
             TTL_FLAG,
-            flag("swap-with-value", "", Text, "", "previous value"),
-            flag("swap-with-index", "", Int, "0", "previous index"),
+            flag("swap-with-value", "", Text, "", "only if the key has this value"),
+            flag("swap-with-index", "", Int, "0", "only if the key last changed at this index"),
         ],
     },
-    command("setdir", "create a new directory or update an existing directory TTL", "<key>",
+    command("setdir", "write a directory, with an optional TTL", "<key>",
         &[TTL_FLAG]),
-    command("update", "update an existing key with a given value", "<key> <value>", &[TTL_FLAG]),
-    command("updatedir", "update an existing directory", "<key> <value>", &[TTL_FLAG]),
-    command("watch", "watch a key for changes", "<key>", &[
-        flag("forever", "f", Bool, "", "forever watch a key until CTRL+C"),
+    command("update", "change a key, and fail if it is missing", "<key> <value>", &[TTL_FLAG]),
+    command("updatedir", "change a directory's TTL", "<key> <value>", &[TTL_FLAG]),
+    command("watch", "print a key's next change", "<key>", &[
+        flag("forever", "f", Bool, "", "print every change until interrupted"),
         AFTER_INDEX_FLAG,
-        flag("recursive", "r", Bool, "", "returns all values for key and child keys"),
+        flag("recursive", "r", Bool, "", "also watch the keys below it"),
     ]),
-    command("exec-watch", "watch a key for changes and exec an executable",
+    command("exec-watch", "run a command whenever a key changes",
         "<key> <command> [args...]", &[
         AFTER_INDEX_FLAG,
-        flag("recursive", "r", Bool, "", "watch all values for key and child keys"),
+        flag("recursive", "r", Bool, "", "also watch the keys below it"),
     ]),
 ];
 
 /// The commands of `member`.
 #[rustfmt::skip]
 pub(super) const MEMBER_COMMANDS: &[Command] = &[
-    command("member list", "enumerate existing cluster members", " ", &[]),
-    command("member add", "add a new member to the etcd cluster", "<name> <peerURL>", &[]),
-    command("member remove", "remove an existing member from the etcd cluster", "<memberID>", &[]),
-    command("member update", "update an existing member in the etcd cluster",
+    command("member list", "show the members with their IDs and URLs", " ", &[]),
+    command("member add", "register a new member", "<name> <peerURL>", &[]),
+    command("member remove", "take a member out of the cluster", "<memberID>", &[]),
+    command("member update", "change a member's peer URLs",
         "<memberID> <peerURLs>", &[]),
 ];
 
 /// The help of `member`.
-pub(super) const MEMBER_HELP: &str = "member add, remove and list subcommands";
+pub(super) const MEMBER_HELP: &str = "show and change the cluster's members";
