@@ -6,9 +6,6 @@ name: kvd
 
 x-member: &member
   image: ${KVD_IMAGE:-kvd:local}
-  build:
-    context: ../..
-    dockerfile: deploy/docker/Dockerfile
   restart: unless-stopped
   stop_grace_period: 30s
   read_only: true
@@ -26,6 +23,10 @@ x-settings: &settings
 services:
   etcd-0:
     <<: *member
+    # Builds the image for all members. Compose would run one build for each service that has this key.
+    build:
+      context: ../..
+      dockerfile: deploy/docker/Dockerfile
     hostname: etcd-0
     environment:
       <<: *settings

@@ -175,6 +175,11 @@ async fn the_dashboard_draws_each_member_of_one_cluster_and_no_idle_calls() -> R
     for (start, count) in [("Proposals m", 3), ("Memory", 3), ("Calls that failed", 1)] {
         ensure!(lines.iter().filter(|it| it.starts_with(start)).count() == count, "{lines:?}");
     }
+    for panel in ["Health conditions", "Refused requests"] {
+        ensure!(lines.iter().any(|line| line.starts_with(panel)), "{panel}: {lines:?}");
+    }
+    // Without a backup, an age of 0 would look like a backup that is up to date.
+    ensure!(!lines.iter().any(|line| line.starts_with("Backup age")), "{lines:?}");
     ensure!(!lines.iter().any(|line| line.contains("other")), "{lines:?}");
     Ok(())
 }
