@@ -51,6 +51,9 @@ jobs:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 150
+    env:
+      # Supplies the licence notices, so it is the version that .ci/release builds with.
+      RUSTUP_TOOLCHAIN: 1.90.0
     steps:
       - uses: actions/checkout@v4
         with:
@@ -58,8 +61,9 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring debootstrap rpm
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/release build-programs package
-      - run: sudo .ci/release try-packages
+      - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" .ci/release try-packages
       - run: .ci/release build-image try-image save-image
       - name: Scan the image
         # Older versions install releases of Trivy that upstream has deleted.

@@ -14,9 +14,10 @@ FROM docker.io/library/rust:1.90-trixie AS build
 RUN cargo install --locked cargo-auditable@0.7.7
 WORKDIR /src
 COPY . .
-# /out is the image's file system: the programs, their etcd aliases, and directories that stay writable for an
-# unprivileged user when a volume is mounted on them.
-RUN cargo auditable build --profile dist --locked --bins && \
+# /out is the image's file system: the programs, their etcd aliases, the licences, and directories that stay writable
+# for an unprivileged user when a volume is mounted on them.
+RUN deploy/linux/notices /out/usr/share/doc/kvd && \
+    cargo auditable build --profile dist --locked --bins && \
     install -d /out/usr/local/bin && \
     install -d -o 65532 -g 65532 /out/var/lib/kvd && \
     for names in kvd:etcd kvctl:etcdctl kvutl:etcdutl; do \
