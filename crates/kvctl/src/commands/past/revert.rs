@@ -5,8 +5,6 @@
 //! By default, keys with a lease are skipped, because they belong to a running program such as a lock holder.
 //! Restoring such a key without its lease would make it permanent, and deleting it would release the lock.
 
-use std::collections::hash_map::{Entry, HashMap};
-
 use kvd_base::amounts::counted;
 use kvd_client::Client;
 
@@ -21,6 +19,7 @@ use super::plan::{
 use super::times::HistoryPoint;
 use super::times::resolve_past_revision;
 use crate::args::{Globals, RevertArgs};
+use crate::commands::keys::lease_cache::LeaseCache;
 use crate::commands::output::{confirm, key_excerpt};
 use crate::commands::progress;
 use crate::commands::transfer::txn_limits::{DEFAULT_REQUEST_BYTES_MAX, exceeds_limits};
@@ -254,15 +253,15 @@ async fn make_plan(
     with_leases: bool,
 ) -> Result<Plan, Failure> {
     let mut plan = Plan::default();
-    let mut is_alive = HashMap::from([(0, true)]);
+    let mut leases = LeaseCache::default();
+    leases.load(client, changes.iter().map(|change| lease_of(&change.before))).await?;
     for change in changes {
         let old_lease = lease_of(&change.before);
         let current_lease = lease_of(&change.after);
-        if let Entry::Vacant(unknown) = is_alive.entry(old_lease) {
-            unknown.insert(client.lease_time_to_live(old_lease, false).await?.ttl >= 0);
-        }
         let reason = match (&change.before, current_lease) {
-            _ if !is_alive[&old_lease] => Some("its lease has expired or was revoked"),
+            _ if old_lease != 0 && leases.granted_ttl(old_lease).is_none() => {
+                Some("its lease has expired or was revoked")
+            }
             (None, _) if current_lease != 0 => {
                 Some("it is new, and will be deleted when its lease expires")
             }
