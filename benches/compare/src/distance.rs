@@ -19,7 +19,7 @@ const LARGE_VALUE: usize = 100_000;
 const LARGE_WRITERS: usize = 100;
 
 /// The figures of one server. Latencies are medians.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct Distance {
     server: &'static str,
     figures: Vec<(&'static str, f64)>,

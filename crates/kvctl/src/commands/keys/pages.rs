@@ -66,11 +66,11 @@ impl KeyPager {
         let Some(first) = self.next.take() else {
             return Ok(Vec::new());
         };
-        let page = match self.read_page(&first).await {
+        let page = match self.request_page(&first).await {
             // If even one key times out, no page size can help.
             Err(Error::DeadlineExceeded) if self.page_keys > 1 => {
                 self.page_keys = 1;
-                self.read_page(&first).await?
+                self.request_page(&first).await?
             }
             page => page?,
         };
@@ -85,7 +85,7 @@ impl KeyPager {
     }
 
     /// Reads the page that begins at `first`, and chooses the size of the next one.
-    async fn read_page(&mut self, first: &[u8]) -> Result<GetResponse, Error> {
+    async fn request_page(&mut self, first: &[u8]) -> Result<GetResponse, Error> {
         let mut options =
             GetOptions::new().range(&self.end).limit(self.page_keys).revision(self.revision);
         if self.keys_only {
