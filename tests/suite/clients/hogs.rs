@@ -291,12 +291,8 @@ async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     })
     .await?;
     let mut text = Vec::new();
-    while !text.ends_with(b"\r\n0\r\n\r\n") {
-        let read = timeout(Duration::from_secs(30), socket.read_buf(&mut text));
-        ensure!(read.await?? > 0, "the answer has no end");
-    }
-    let end = String::from_utf8_lossy(&text[text.len().saturating_sub(400)..]);
-    ensure!(end.contains("lacked memory"), "{end}");
+    timeout(Duration::from_secs(30), socket.read_to_end(&mut text)).await??;
+    ensure!(!text.ends_with(b"\r\n0\r\n\r\n"), "the aborted answer looks complete");
     Ok(())
 }
 
