@@ -17,7 +17,7 @@ const BYTES_MIN: u64 = 256 << 10;
 const LATENCY_FACTOR: u32 = 3;
 const LATENCY_PERIOD: Duration = Duration::from_secs(15);
 
-/// What a write that has been applied tells about the cluster.
+/// The measurements of one applied write.
 pub(super) struct Sample {
     pub(super) now: Instant,
     pub(super) latency: Duration,

@@ -58,7 +58,7 @@ pub struct WriteWindow {
     pub is_cpu_busy: OnceLock<Arc<AtomicBool>>,
 }
 
-/// What happens to a write that adds data, if it has waited until it cannot finish before its deadline.
+/// The treatment of a write that adds data, if it has waited until it cannot finish before its deadline.
 /// Any other write proceeds, because it may release or repair something.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum WhenLate {

@@ -47,7 +47,7 @@ pub struct Call {
     pub retries_left: u8,
     /// Charges large responses to the client. `None` if no rate limit applies.
     pub meter: Option<Arc<RateMeter>>,
-    /// Whether an overloaded member may refuse the call's write.
+    /// Decides if an overloaded member may refuse the call's write.
     pub when_late: WhenLate,
 }
 

@@ -1,4 +1,4 @@
-//! Who may use each HTTP route. Pages tell callers without a login nothing about the members.
+//! The permissions of each HTTP route. Pages tell callers without a login nothing about the members.
 
 use std::collections::BTreeSet;
 use std::path::Path;
