@@ -11,7 +11,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare sim sim-disk damage robustness elections kubernetes tenants hogs slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 build: ## Build kvd and kvctl in target/release (the default)
 	$(CARGO) build --release -p kvd -p kvctl
@@ -82,7 +82,7 @@ tidy: ## Check the layout rules and spelling
 	.ci/tidy
 	.ci/client-api
 	tests/planted/run --check
-	benches/plot.py | diff docs/nodes.svg -
+	benches/render.py --check
 	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
 
 # The licences of dependencies, and shell, Python and JavaScript files. Requires micromamba.
@@ -113,7 +113,7 @@ fix: ## Format, apply clippy's suggestions and regenerate files
 	$(CARGO) fmt --all
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	KVD_BLESS=1 $(CARGO) test -q -p kvd-setup --test golden
-	benches/plot.py >docs/nodes.svg
+	benches/render.py
 	@if command -v typos >/dev/null; then typos --write-changes; fi
 
 # Clients that others wrote, and the quick starts of the manual.
@@ -148,6 +148,16 @@ compare: ## Benchmark kvd and etcd: ETCD=FOLDER/etcd
 	"$(BUILD_DIR)/release/kvd-bench-compare" \
 		--kvd "$(BUILD_DIR)/release/kvd" \
 		$(if $(ETCD),--etcd $(ETCD)) $(COMPARE_ARGS)
+
+# The figures of README.md and docs/benchmarks.md: make benchmarks ETCD=FOLDER/etcd [PARTS="zones surge"]
+# Like `dist`, it uses profile-guided optimisation if it can. To skip the builds, call benches/measure.py.
+benchmarks: ## Measure and rewrite the manual's figures: ETCD=FOLDER/etcd
+	@test -f "$(ETCD)" || { echo "specify etcd 3.7.5 or later: make benchmarks ETCD=FOLDER/etcd"; exit 1; }
+	$(CARGO) build --release --workspace --exclude kvd-bench-micro --exclude kvd-kubernetes
+	$(if $(LLVM_PROFDATA),$(MAKE) programs-pgo)
+	benches/measure.py --etcd "$(ETCD)" --compare "$(BUILD_DIR)/release/kvd-bench-compare" \
+		--programs "$(BUILD_DIR)/$(if $(LLVM_PROFDATA),dist,release)" \
+		$(if $(LLVM_PROFDATA),--label "VERSION with PGO") $(PARTS)
 
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
 # make sim SEED=42 replays one. With TWICE=1 each seed runs twice, and fails if its runs differ. TEST names

@@ -76,15 +76,14 @@ class Workspace:
         return url
 
 
-def restore_etcd(options: argparse.Namespace, workspace: Workspace) -> list[str]:
+def start_etcd(options: argparse.Namespace, workspace: Workspace) -> list[str]:
     peers = {f"e{index}": workspace.reserve_url() for index in range(options.members)}
     urls = []
     for name, peer_url in peers.items():
         flags = [f"--name={name}", f"--data-dir={name}", f"--initial-advertise-peer-urls={peer_url}",
                  "--initial-cluster=" + ",".join(map("=".join, peers.items()))]
-        workspace.run(f"{options.etcd}/etcdutl", "snapshot", "restore", "kvd.db", *flags)
         wrapper = SLOW_SYNCS if options.slow_syncs else []
-        urls.append(workspace.spawn_member(peer_url, *wrapper, f"{options.etcd}/etcd", *flags))
+        urls.append(workspace.spawn_member(peer_url, *wrapper, str(options.etcd), *flags))
     return urls
 
 
@@ -94,16 +93,17 @@ def measure(options: argparse.Namespace, workspace: Workspace) -> dict[str, int]
     wait_for_revision(kvd, 1)
     for index in range(options.mib):
         request(kvd, "PUT", f"/v1/kv/large/{index}", bytes(1 << 20))
-    workspace.run(*kvctl, "snapshot", "save", "kvd.db")
-    etcd = restore_etcd(options, workspace)
+    filled = wait_for_revision(kvd, 1)
+    etcd = start_etcd(options, workspace)
     for index in range(BACKLOG):
         request(kvd, "PUT", f"/v1/kv/small/{index}", bytes(1024))
-    restored = min(wait_for_revision(url, 1) for url in etcd)
+    for url in etcd:
+        wait_for_revision(url, 1)
 
     workspace.spawn(*kvctl, "mirror", "run", ",".join(etcd))
-    first = wait_for_revision(etcd[0], restored + 1)
+    first = wait_for_revision(etcd[0], filled + 1)
     started = time.monotonic()
-    last = wait_for_revision(etcd[0], restored + BACKLOG)
+    last = wait_for_revision(etcd[0], filled + BACKLOG)
     rate = (last - first) / (time.monotonic() - started)
     [fenced] = re.findall(r"fenced for (\d+) ms", workspace.run(*kvctl, "mirror", "go-back", ",".join(etcd)))
     return {"members": options.members, "mib": options.mib, "slow_syncs": options.slow_syncs,
@@ -113,7 +113,7 @@ def measure(options: argparse.Namespace, workspace: Workspace) -> dict[str, int]
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kvd", type=lambda path: Path(path).resolve(), help="directory with kvd and kvctl")
-    parser.add_argument("etcd", type=lambda path: Path(path).resolve(), help="directory with etcd and etcdutl")
+    parser.add_argument("etcd", type=lambda path: Path(path).resolve(), help="the etcd binary")
     parser.add_argument("--members", type=int, default=1, help="number of etcd members")
     parser.add_argument("--mib", type=int, default=1, help="size of the store before the backlog")
     parser.add_argument("--slow-syncs", action="store_true", help="add 2 ms to each of etcd's syncs")

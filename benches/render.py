@@ -1,0 +1,300 @@
+#!/usr/bin/env python3
+"""Writes the tables and plots of README.md and docs/benchmarks.md from the results of measure.py.
+
+In a page, the text between <!--NAME--> and <!--end--> comes from BLOCKS[NAME].
+"""
+
+import argparse
+import html
+import json
+import math
+import re
+import sys
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from statistics import median
+from typing import Any
+
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benches/results").glob("*.json")}
+SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
+NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
+MIB = 1 << 20
+# A surge whose generator was later than this did not offer its rate.
+GENERATOR_LAG_MS_MAX = 1000
+
+Run = dict[str, Any]
+# The part that a row comes from, and then its cells.
+Row = list[str]
+
+
+def select(part: str, section: str, **wanted: object) -> list[Run]:
+    """Returns the runs with the wanted fields. It flattens their figures, and shortens `server` to kvd or etcd."""
+    runs = []
+    for run in RESULTS[part][section] if part in RESULTS else []:
+        run = run | run.get("measured", {}) | run.get("tally", {}) | dict(run.get("figures", []))
+        run["server"] = run.get("server", "kvd").split()[0]
+        if all(run[field] == value for field, value in wanted.items()):
+            runs.append(run)
+    return runs
+
+
+def number(value: float) -> str:
+    return f"{value:,.0f}" if value >= 10 else f"{value:.2g}"
+
+
+def middle(values: list[float]) -> str:
+    return number(median(values))
+
+
+def spread(values: list[float]) -> str:
+    """Returns the median, and the range if the values differ."""
+    return middle(values) + (f" ({number(min(values))}–{number(max(values))})" if len(set(values)) > 1 else "")
+
+
+def by_server(runs: list[Run], field: str, unit: int = 1, summarise: Callable[[list[float]], str] = middle) -> list[str]:
+    """Returns a figure for each server that ran. A figure is null if a member exited or never recovered."""
+    groups = [[run[field] for run in runs if run["server"] == server] for server in SERVERS]
+    return ["failed" if None in group else summarise([value / unit for value in group]) for group in groups if group]
+
+
+def pair(runs: list[Run], field: str, unit: int = 1, summarise: Callable[[list[float]], str] = middle) -> str:
+    return " / ".join(by_server(runs, field, unit, summarise))
+
+
+def versions(parts: Iterable[str]) -> list[str]:
+    """Returns the distinct versions of kvd, and then of etcd."""
+    results = [RESULTS[part] for part in parts]
+    kvd = {f"kvd {result['label']}" for result in results}
+    etcd = {f"etcd {version}" for result in results
+            for version in re.findall(r"etcd: etcd Version: ([^;]+)", ";".join(result["versions"]))}
+    return sorted(kvd) + sorted(etcd)
+
+
+def table(header: str, rows: list[Row]) -> str:
+    """Omits the rows without results. The caption has the first row's versions, and a row with others says so."""
+    rows = [row for row in rows if row[0] in RESULTS]
+    if not rows:
+        return "\nNo results are recorded.\n"
+    caption = versions([rows[0][0]])
+    columns = header.count("|") + 1
+    lines = [f"| {header} |", "|---" * columns + "|"]
+    for part, title, *cells in rows:
+        if len(cells) != columns - 1 or not all(cells):
+            sys.exit(f"benches/results/{part}.json lacks a figure for '{title}': measure that part again")
+        if others := [version for version in versions([part]) if version not in caption]:
+            title += f" ({', '.join(others)})"
+        lines.append(f"| {' | '.join([title, *cells])} |")
+    return "\n\n" + "\n".join(lines) + f"\n\n*{', '.join(caption)}*\n"
+
+
+def summary() -> str:
+    return table("Benchmark | kvd | etcd", [
+        [part, title, *by_server(select(part, section, **wanted), field)] for title, part, section, wanted, field in [
+            ("Peak puts per second, 1,000 clients", "peak", "peaks", {"case": "put"}, "per_second"),
+            ("Peak linearizable gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
+            ("Peak MiB per member, 1,000 simulated Kubernetes nodes¹", "nodes-1000", "nodes", {}, "peak_mib"),
+            ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
+            ("Leases lost in one rolling restart, 300 clients that log in", "fleet-300", "fleets", {}, "lost_leases"),
+        ]] + [cloud_row()])
+
+
+def cloud_row() -> Row:
+    runs = select("zones", "distances")
+    puts = by_server(runs, "Put at a follower, ms")
+    gets = by_server(runs, "Steady gets at a follower beside puts, ms")
+    return ["zones", "Latency across imitated cloud zones, ms: a put; a get beside puts",
+            *map("; ".join, zip(puts, gets, strict=True))]
+
+
+def overload() -> str:
+    losses = spread([run["lost_leases"] for run in select("go-3000", "runs")])
+    text = f"3,000 Go clients on two cores lost a median of {losses} leases in a rolling restart ({versions(['go-3000'])[0]})"
+    if runs := [run for run in valid_surges("surge") if run["server"] == "kvd"]:
+        run = max(runs, key=lambda run: run["offered_per_second"])
+        text += (f", and at {number(run['offered_per_second'] / run['capacity'])} times its capacity for puts, a cluster "
+                 f"answered {run['timely_per_second'] / run['capacity']:.0%} of that capacity in time ({versions(['surge'])[0]})")
+    return text
+
+
+def machines() -> str:
+    # The results without a label belong to memory.md.
+    return "; ".join(sorted({result["machine"] for result in RESULTS.values() if "label" in result}))
+
+
+def peak() -> str:
+    rows = []
+    for title, part, case in [("Put", "peak", "put"), ("Get", "peak", "get"),
+                              ("Put, TLS and login", "peak-tls", "put +tls +auth simple"),
+                              ("Get, TLS and login", "peak-tls", "get +tls +auth simple")]:
+        runs = select(part, "peaks", case=case)
+        rows.append([part, title, *(pair(runs, field) for field in ("per_second", "p99_ms", "cpu_us"))])
+    return table("Request | Per second | p99, ms | CPU µs each", rows)
+
+
+def leader_thread() -> str:
+    return pair(select("peak-tls", "peaks", case="put at a follower +tls +auth simple", server="kvd"), "busiest_thread_us")
+
+
+def one_client() -> str:
+    rows = []
+    for title, workload in [("Sequential puts at a follower", "put"), ("A recorded Kubernetes control plane", "control plane")]:
+        runs = select("one-client", "measurements", workload=workload)
+        rows.append(["one-client", title, pair(runs, "per_second"), pair(runs, "p99_us", 1000), pair(runs, "cpu_us")])
+    return table("Requests | Per second | p99, ms | CPU µs each", rows)
+
+
+def distance(part: str) -> str:
+    runs = select(part, "distances")
+    names = dict.fromkeys(name for run in runs for name, _ in run["figures"])
+    return table("Request | kvd | etcd", [[part, name, *by_server(runs, name)] for name in names])
+
+
+def nodes() -> str:
+    rows = []
+    for part in NODES:
+        if runs := select(part, "nodes"):
+            rows.append([part, number(runs[0]["nodes"]), pair(runs, "cpu_us"), pair(runs, "peak_mib"),
+                         pair(runs, "write_p99_ms", summarise=spread), pair(runs, "errors", summarise=spread)])
+    return table("Nodes | CPU µs per write | Peak MiB per member | Write p99, ms | Errors", rows)
+
+
+def scale() -> str:
+    return table("Step | kvd | etcd", [
+        ["scale", title, *by_server(select("scale", "scale", name=step), field, unit)] for title, step, field, unit in [
+            ("Fill, s", "fill", "seconds", 1),
+            ("Start, s", "start", "seconds", 1),
+            ("Compact a few records, s", "compaction of a few records", "seconds", 1),
+            ("Stream a snapshot, s", "snapshot", "seconds", 1),
+            ("Disk space, MiB", "start", "disk_bytes", MIB),
+        ]])
+
+
+def fleet() -> str:
+    rows = []
+    for title, part in [("300", "fleet-300"), ("3,000, TLS", "fleet-3000"), ("10,000, TLS", "fleet-10000")]:
+        runs = select(part, "fleets")
+        rows.append([part, title, pair(runs, "steady_cores"), pair(runs, "peak_member_bytes", MIB),
+                     *(pair(runs, field) for field in ("lost_leases", "lost_watches", "failed_reads"))])
+    return table("Clients | Cores at rest | Peak MiB per member | Lost leases | Lost watches | Failed reads", rows)
+
+
+def go_fleet() -> str:
+    rows = []
+    for title, part in [("500, with 0.1 cores per member", "go-500"), ("3,000, with restarts 5 s apart", "go-3000")]:
+        runs = select(part, "runs")
+        rows.append([part, title, str(len(runs)), pair(runs, "lost_leases", summarise=spread)])
+    return table("Go clients | Runs | Lost leases", rows)
+
+
+def valid_surges(part: str) -> list[Run]:
+    return [run for run in select(part, "surges") if run["generator_lag_p99_ms"] <= GENERATOR_LAG_MS_MAX]
+
+
+def surge() -> str:
+    rows = []
+    for request, part in [("puts", "surge"), ("gets", "surge-get")]:
+        for rate in sorted({run["offered_per_second"] for run in select(part, "surges")}):
+            runs = select(part, "surges", offered_per_second=rate)
+            remarks = "".join(f" (invalid for {run['server']}: the generator lagged)"
+                              for run in runs if run not in valid_surges(part))
+            rows.append([part, f"{number(rate)} {request}{remarks}", pair(runs, "capacity"), pair(runs, "timely_per_second"),
+                         pair(runs, "recovery_seconds").replace("failed", "over 8")])
+    image = "\n![Timely answers by offered puts](surge.svg)\n" if valid_surges("surge") else ""
+    return table("Offered per second | Capacity | Timely answers | Seconds to recover", rows) + image
+
+
+def failover() -> str:
+    rows = []
+    for title, fault in [("is killed", "is killed"), ("falls silent", "falls silent"), ("shuts down", "is stopped in order")]:
+        runs = select("failover", "failovers", fault=fault)
+        pauses = [run | {"ms": pause["secs"] * 1e3 + pause["nanos"] / 1e6} for run in runs for pause in run["pauses"]]
+        rows.append(["failover", title, pair(pauses, "ms"), pair(runs, "failed")])
+    return table("The leader | Longest pause, ms | Failed puts in three runs", rows)
+
+
+def mirror() -> str:
+    rows = []
+    for title, runs in [("Three members", select("mirror", "runs", members=3, slow_syncs=False)),
+                        ("Three members, 2 ms syncs", select("mirror", "runs", members=3, slow_syncs=True)),
+                        ("One member, 1 GiB", select("mirror", "runs", mib=1024))]:
+        rows.append(["mirror", title, pair(runs, "revisions_per_second"), pair(runs, "fenced_ms")])
+    return table("etcd | Revisions per second | Write pause, ms", rows)
+
+
+BLOCKS: dict[str, Callable[[], str]] = {
+    "summary": summary, "overload": overload, "machines": machines, "peak": peak, "leader-thread": leader_thread,
+    "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
+    "scale": scale, "fleet": fleet, "go-fleet": go_fleet, "surge": surge, "failover": failover, "mirror": mirror,
+}
+
+
+def ticks(values: Iterable[float]) -> range:
+    """Returns up to seven round numbers, from zero to at least the largest value."""
+    largest = math.ceil(max(1, *values))
+    step = next(step for power in range(12) for factor in (1, 2, 5) if 6 * (step := factor * 10**power) >= largest)
+    return range(0, largest + step, step)
+
+
+def label(x: int, y: int, text: str, anchor: str = "start", colour: str = "#000") -> str:
+    return f'<text x="{x}" y="{y}" text-anchor="{anchor}" fill="{colour}">{html.escape(text)}</text>'
+
+
+def plot(runs: list[Run], x_field: str, y_field: str, x_title: str, title: str, parts: list[str]) -> str:
+    """Returns an SVG image with a line of medians for each server, on the same linear axes."""
+    x_ticks = ticks(run[x_field] for run in runs)
+    y_ticks = ticks(run[y_field] for run in runs)
+
+    def left(value: float) -> int:
+        return 70 + round(590 * value / x_ticks[-1])
+
+    def top(value: float) -> int:
+        return 310 - round(240 * value / y_ticks[-1])
+
+    shapes = ['<svg xmlns="http://www.w3.org/2000/svg" width="720" height="365" font-family="sans-serif" font-size="13">',
+              '<rect width="100%" height="100%" fill="#fff"/>',
+              f'<g font-size="16" font-weight="bold">{label(16, 26, title)}</g>',
+              label(16, 46, ", ".join(versions(parts))), label(365, 353, x_title, "middle")]
+    shapes += [label(left(x), 330, f"{x:,}", "middle") for x in x_ticks]
+    shapes += [f'<path d="M70 {top(y)}H660" stroke="#ddd"/>' + label(62, top(y) + 4, f"{y:,}", "end") for y in y_ticks]
+    for index, (server, colour) in enumerate(SERVERS.items()):
+        own_runs = [run for run in runs if run["server"] == server]
+        points = [(left(x), top(median(run[y_field] for run in own_runs if run[x_field] == x)))
+                  for x in sorted({run[x_field] for run in own_runs})]
+        line = " ".join(f"{x},{y}" for x, y in points)
+        shapes.append(f'<polyline points="{line}" fill="none" stroke="{colour}" stroke-width="2"/>')
+        shapes += [f'<circle cx="{x}" cy="{y}" r="4" fill="{colour}"/>' for x, y in points]
+        shapes.append(label(560 + 55 * index, 46, f"● {server}", colour=colour))
+    return "\n".join([*shapes, "</svg>\n"])
+
+
+def render() -> dict[str, str]:
+    """Returns the content of each file."""
+    block = re.compile(r"<!--([a-z-]+)-->.*?<!--end-->", re.S)
+    pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/benchmarks.md")}
+    if mismatches := set(BLOCKS) ^ {name for page in pages.values() for name in block.findall(page)}:
+        sys.exit(f"these blocks are only in a page or only in benches/render.py: {', '.join(sorted(mismatches))}")
+    files = {name: block.sub(lambda match: f"<!--{match[1]}-->{BLOCKS[match[1]]()}<!--end-->", page)
+             for name, page in pages.items()}
+    files["docs/nodes.svg"] = plot([run for part in NODES for run in select(part, "nodes")], "nodes", "cpu_us",
+                                   "Simulated Kubernetes nodes", "CPU µs per write (lower is better)", NODES)
+    if surges := valid_surges("surge"):
+        files["docs/surge.svg"] = plot(surges, "offered_per_second", "timely_per_second", "Offered puts per second",
+                                       "Timely answers per second (higher is better)", ["surge"])
+    return files
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--check", action="store_true", help="write nothing, and fail if a file differs from its results")
+    options = parser.parse_args()
+    for name, content in render().items():
+        path = ROOT / name
+        if not options.check:
+            path.write_text(content, encoding="utf-8")
+        elif not path.exists() or path.read_text(encoding="utf-8") != content:
+            sys.exit(f"{name} differs from benches/results: run benches/render.py")
+
+
+if __name__ == "__main__":
+    main()
