@@ -4,6 +4,7 @@
 //! for development: they give up optimisations and limits, but no sync. The feature `portable` selects them
 //! on Linux, so that they can be tested there.
 
+pub mod cgroup;
 mod descriptors;
 #[cfg(all(target_os = "linux", not(feature = "portable")))]
 mod linux;

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail};
 use kvd_member::limits::{MEMORY_PERCENT, MEMORY_WITHOUT_INDEX};
-use kvd_telemetry::cgroup::Cgroups;
+use kvd_os::cgroup::Cgroups;
 use tracing::warn;
 
 use crate::reexec;

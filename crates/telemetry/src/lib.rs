@@ -2,6 +2,5 @@
 
 pub mod audit;
 pub mod busiest;
-pub mod cgroup;
 pub mod metrics;
 pub mod traces;

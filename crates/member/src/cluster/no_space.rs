@@ -15,9 +15,9 @@ use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::kvdcommandpb::command::Request;
 use kvd_api::pb::kvdcommandpb::{Alarm, Shortage};
 use kvd_base::ids::MemberId;
+use kvd_os::cgroup::Cgroups;
 use kvd_state::apply;
 use kvd_state::error::Result;
-use kvd_telemetry::cgroup::Cgroups;
 use kvd_telemetry::metrics::cached_anonymous_memory;
 
 use crate::limits::{DISARM_RESERVE_PERCENT, MEMORY_PERCENT, WAL_SEGMENT_BYTES};

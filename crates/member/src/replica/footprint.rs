@@ -8,8 +8,8 @@
 use kvd_api::health::Condition;
 use kvd_base::amounts::{counted, size};
 use kvd_mvcc::{Store, Table};
+use kvd_os::cgroup::MemoryUsage;
 use kvd_state::leases::Leases;
-use kvd_telemetry::cgroup::MemoryUsage;
 
 use super::context::MemberContext;
 

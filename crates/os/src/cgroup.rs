@@ -70,7 +70,7 @@ struct Hierarchy {
 impl Cgroups {
     /// Returns this process's cgroups. The list is empty on a system without cgroups.
     pub fn of_this_process() -> Cgroups {
-        let list = kvd_os::procfs().and_then(|it| fs::read_to_string(it.join("self/cgroup")).ok());
+        let list = crate::procfs().and_then(|it| fs::read_to_string(it.join("self/cgroup")).ok());
         Cgroups::parse(&list.unwrap_or_default(), Path::new("/sys/fs/cgroup"))
     }
 
