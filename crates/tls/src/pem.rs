@@ -83,6 +83,20 @@ pub fn private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, Error> {
     Err(NO_KEY)
 }
 
+/// Returns the first key or certificate in DER, whatever its label.
+///
+/// Fails if there is none, or if it is damaged.
+pub fn first_key_or_certificate(text: &[u8]) -> Result<Vec<u8>, Error> {
+    for section in sections(text) {
+        let section = section?;
+        // `openssl ecparam` writes this section before the key.
+        if section.label != b"EC PARAMETERS" {
+            return section.decode();
+        }
+    }
+    Err(NO_KEY)
+}
+
 /// Returns true if the key in a PEM file is encrypted. Such a key cannot be used, because there is
 /// no way to ask for its password.
 fn is_encrypted(pem: &[u8]) -> bool {

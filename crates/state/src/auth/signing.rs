@@ -18,7 +18,6 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
-use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::public_key::RSAPublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
@@ -273,18 +272,8 @@ fn unsupported() -> Error {
 
 /// Returns the content of the first PEM block that holds a key.
 fn decode_pem(file: &KeyFile) -> Result<Vec<u8>> {
-    // The parser would take a header such as `friendlyName: key` for base64.
-    let lines = file.content.split_inclusive(|byte| *byte == b'\n');
-    let text = Vec::from_iter(lines.filter(|line| !line.contains(&b':'))).concat();
-    for block in Pem::iter_from_buffer(&text) {
-        match block {
-            // `openssl ecparam` writes this block before the key.
-            Ok(block) if block.label == "EC PARAMETERS" => {}
-            Ok(block) => return Ok(block.contents),
-            Err(_) => break,
-        }
-    }
-    Err(file.refused("no key in PEM form"))
+    kvd_tls::pem::first_key_or_certificate(&file.content)
+        .map_err(|error| file.refused(format_args!("no key in PEM form ({error})")))
 }
 
 /// Extracts the public key from a PEM file that contains a SubjectPublicKeyInfo, a certificate or a PKCS#1
