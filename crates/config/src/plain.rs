@@ -23,7 +23,8 @@ pub(crate) fn read(text: &str) -> serde_yaml_ng::Result<Value> {
             error
         }
     })?;
-    VerbatimSeed(&shape).deserialize(only_document(text)?)
+    let document = serde_yaml_ng::Deserializer::from_str(text).next();
+    document.map_or(Ok(Value::Null), |document| VerbatimSeed(&shape).deserialize(document))
 }
 
 /// Converts a string that is a YAML number or boolean to that type. Returns any other value unchanged.
