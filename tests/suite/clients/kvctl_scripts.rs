@@ -91,8 +91,16 @@ async fn a_watch_continues_exactly_after_its_initial_values() -> Result<()> {
 #[tokio::test]
 async fn an_initial_watch_awaits_its_server_and_survives_a_compaction_and_a_restart() -> Result<()>
 {
+    let log = watch_through_a_restart("").await?;
+    ensure!(!log.contains("progress"), "{log}");
+    watch_through_a_restart("--progress-notify").await?;
+    Ok(())
+}
+
+/// Returns the output of the watch.
+async fn watch_through_a_restart(flag: &str) -> Result<String> {
     let mut shell = Shell(Cluster::prepare(1, &[])?);
-    let mut watch = shell.spawn("kvctl watch app/ --prefix --initial", "watch")?;
+    let mut watch = shell.spawn(&format!("kvctl watch app/ --prefix --initial {flag}"), "watch")?;
     watch.wait_log("Waiting for a server", DEADLINE).await?;
     shell.0.start_all().await?;
     shell.run("kvctl put app/a 1")?;
@@ -108,8 +116,7 @@ async fn an_initial_watch_awaits_its_server_and_survives_a_compaction_and_a_rest
     shell.0.restart(0).await?;
     shell.run("kvctl put app/a 2")?;
     watch.wait_log("app/a\n2\n", DEADLINE).await?;
-    ensure!(!watch.log().contains("progress"), "{}", watch.log());
-    Ok(())
+    Ok(watch.log())
 }
 
 fn sent_watch_responses(shell: &Shell) -> Result<u64> {

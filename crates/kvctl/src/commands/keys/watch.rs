@@ -5,6 +5,8 @@
 use std::ffi::OsString;
 use std::io::BufRead as _;
 use std::os::unix::ffi::OsStrExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvd_base::go::quote::quote;
@@ -21,7 +23,7 @@ use super::pages::KeyPager;
 use super::resuming_watch::{RETRY_PAUSE, ResumingWatch, is_transient};
 use crate::args::{Globals, WatchArgs, parse_watch_line};
 use crate::commands::child;
-use crate::commands::outage::Outage;
+use crate::commands::outage::{Outage, notify};
 use crate::commands::past::times::EventTimes;
 use crate::commands::{Session, bytes, past};
 use crate::failure::{self, Failure, Outcome};
@@ -31,19 +33,11 @@ use crate::print::{Streams, WatchOutput};
 /// Maximum number of responses that wait to be printed, across all watches.
 const PENDING_RESPONSES_MAX: usize = 16;
 const PROGRESS_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
+const STATUS_RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
 const INITIAL_CONFLICT: &str = "`--initial` cannot be combined with `--rev` or `--interactive`";
 
 pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_>) -> Outcome {
-    if args.env_key.is_none()
-        && let Some(end) = &args.env_range_end
-    {
-        let end = quote(end.as_bytes());
-        let message = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
-        return Err(Failure::bad_args(message));
-    }
-    if args.initial && (args.interactive || args.rev != 0) {
-        return Err(Failure::bad_args(INITIAL_CONFLICT));
-    }
+    check_args(args)?;
     if args.interactive {
         return run_interactive(globals, args, to).await;
     }
@@ -74,8 +68,13 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     let stream = client.watch_stream();
     // Without progress notifications, a quiet watch would resume at a revision that may be compacted.
     let started = ResumingWatch::begin(&stream, &key, options.progress_notify(), revision).await;
-    if args.initial && !args.progress_notify {
-        tasks::spawn(keep_requesting_progress(session.client.clone(), stream));
+    let is_answer_due = Arc::new(AtomicBool::new(false));
+    if args.initial {
+        tasks::spawn(keep_requesting_progress(
+            session.client.clone(),
+            stream,
+            Arc::clone(&is_answer_due),
+        ));
     }
     if let Some(initial) = initial.filter(|it| !it.events.is_empty()) {
         display.handle_response(Ok(initial), &args.command, to).await?;
@@ -87,7 +86,9 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     };
     loop {
         let next = events.next().await;
-        if !args.progress_notify && next.as_ref().is_ok_and(WatchResponse::is_progress_notify) {
+        if next.as_ref().is_ok_and(WatchResponse::is_progress_notify)
+            && (!args.progress_notify || is_answer_due.swap(false, Ordering::Relaxed))
+        {
             continue;
         }
         let wire_error = next.as_ref().err().and_then(Error::wire);
@@ -101,13 +102,54 @@ pub(crate) async fn run(globals: &Globals, args: &WatchArgs, to: &mut Streams<'_
     }
 }
 
+fn check_args(args: &WatchArgs) -> Outcome {
+    if args.env_key.is_none()
+        && let Some(end) = &args.env_range_end
+    {
+        let end = quote(end.as_bytes());
+        let message = format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
+        return Err(Failure::bad_args(message));
+    }
+    if args.initial && (args.interactive || args.rev != 0) {
+        return Err(Failure::bad_args(INITIAL_CONFLICT));
+    }
+    Ok(())
+}
+
 /// Adds to the server's own progress notifications, which by default are ten minutes apart. Does nothing
-/// unless the server's answers are known to be reliable.
-async fn keep_requesting_progress(client: Client, stream: WatchStream) {
-    if matches!(past::replay::reports_progress_early(&client).await, Ok(false)) {
-        while stream.request_progress().await.is_ok() {
-            sleep(PROGRESS_REQUEST_INTERVAL).await;
+/// unless the server's answers are known to be reliable. Sets `is_answer_due`, so that they are not printed.
+async fn keep_requesting_progress(
+    client: Client,
+    stream: WatchStream,
+    is_answer_due: Arc<AtomicBool>,
+) {
+    if !has_reliable_progress(&client).await {
+        return;
+    }
+    loop {
+        is_answer_due.store(true, Ordering::Relaxed);
+        if stream.request_progress().await.is_err() {
+            return;
         }
+        sleep(PROGRESS_REQUEST_INTERVAL).await;
+    }
+}
+
+/// Asks for the server's version until it answers.
+async fn has_reliable_progress(client: &Client) -> bool {
+    let mut pause = RETRY_PAUSE;
+    loop {
+        match past::replay::reports_progress_early(client).await {
+            Ok(is_early) => return !is_early,
+            Err(error) if pause == RETRY_PAUSE => notify(&format!(
+                "Warning: cannot read the server's status: {}. Until a retry succeeds, the watch may not \
+                 survive a compaction and a restart.",
+                failure::describe_cause(&error)
+            )),
+            Err(_) => {}
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(STATUS_RETRY_PAUSE_MAX);
     }
 }
 
