@@ -138,6 +138,12 @@ pub(crate) struct RevertArgs {
     /// With --to, undo only the changes up to this revision, keeping all later changes
     #[arg(long, value_name = "int", value_parser = parse_revision)]
     pub(crate) until: Option<i64>,
+    /// Treat each argument as a single key instead of a prefix
+    #[arg(long)]
+    pub(crate) exact: bool,
+    /// Treat the argument as the start of a range that ends before this key; if empty, the range has no end
+    #[arg(long, value_name = "string")]
+    pub(crate) range_end: Option<OsString>,
     /// Show values in the plan
     #[arg(long, default_value = "true")]
     pub(crate) show_values: bool,

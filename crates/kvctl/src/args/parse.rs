@@ -103,7 +103,9 @@ fn add_variables_and_profile(
 ) -> Result<CommandLine, Failure> {
     let mut all = environment.to_flag_args(root, typed_matches, warn)?;
     // A domain takes precedence over endpoints, so a variable or a profile could redirect a printed undo.
-    if typed_matches.subcommand_matches("revert").is_some_and(|it| it.get_flag("strict"))
+    // Those of `apply` and the web UI have one of these flags.
+    let revert = typed_matches.subcommand_matches("revert");
+    if revert.is_some_and(|it| it.get_flag("strict") || is_on_command_line(it, "show_values"))
         && is_on_command_line(typed_matches, "endpoints")
         && !is_on_command_line(typed_matches, "discovery_srv")
     {

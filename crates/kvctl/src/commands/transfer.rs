@@ -4,6 +4,7 @@ pub(crate) mod apply;
 mod directory;
 pub(crate) mod export;
 pub(crate) mod import;
+mod input_limits;
 mod records;
 mod source;
 pub(crate) mod txn_limits;

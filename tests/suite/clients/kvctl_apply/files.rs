@@ -55,14 +55,39 @@ async fn huge_input_is_refused_within_a_gibibyte() -> Result<()> {
     let shell = Shell(Cluster::start(1, &[]).await?);
     shell.run("truncate -s 2G zeros; mkdir config; cd config; truncate -s 60M $(seq 20)")?;
     for (script, error) in [
-        ("(printf [; yes {}, | tr -d '\\n') | kvctl import", "this list exceeds"),
-        ("kvctl apply zeros", "line 1"),
+        ("(printf [; yes {}, | tr -d '\\n') | kvctl import", "this list is too large"),
+        ("kvctl apply zeros", "line 1 exceeds"),
+        ("kvctl import <zeros", "line 1 exceeds"),
         ("kvctl import .", "limit of 64.0 MiB"),
-        ("kvctl apply config", "limit of 256"),
+        ("kvctl apply config", "the directory exceeds"),
+        ("rm config/1?; kvctl apply config", "memory limit of 1.0 GiB"),
         (r#"(printf '{"key":"\\"'; tr '\0' { <zeros) | kvctl import"#, "line 1: a record exceeds"),
     ] {
         shell.expect(&format!("ulimit -v 1048576; {script}"), 3, error)?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn large_input_is_read_if_it_fits_into_the_memory() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell.run("mkdir config; cd config; truncate -s 65M a b c d")?;
+    let plan = shell.run("kvctl apply config --dry-run --max-request-bytes=70000000")?;
+    ensure!(plan.contains("4 keys would change") && plan.contains("a alone needs more"), "{plan}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn unusual_syntax_neither_causes_nor_hides_a_warning() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let plan = shell.run(
+        r#"mkdir config; cd config; echo {} >a.yaml; echo 'a: 1' | tee number >brackets
+           printf '\357\273\277[1]' >marked; kvctl apply . --yes
+           echo 'a: 1' >a.yaml; echo 'a: 123456789012345678901234' >number
+           printf 'a%s: "["\n' $(seq 120) >brackets
+           printf '\357\273\277[1,]' >marked; kvctl apply . --dry-run"#,
+    )?;
+    ensure!(plan.matches("Warning").count() == 1 && plan.contains("marked was valid"), "{plan}");
     Ok(())
 }
 

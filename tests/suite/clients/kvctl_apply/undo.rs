@@ -106,11 +106,12 @@ async fn the_undo_names_its_cluster_and_its_alternative_but_no_secret() -> Resul
         "kvctl put other 1; kvctl profile add prod --endpoints=unix:none; kvctl profile use prod",
     )?;
     shell.expect(&format!("{undo} --undo=3"), 8, "nothing has changed at revision 3")?;
+    shell.expect(&format!("{undo} --undo=99"), 8, "check the cluster")?;
     shell.expect(&format!("kvctl put shop/a hush --ttl=1h; {undo}"), 8, "cannot undo shop/a")?;
     let refusal =
         shell.expect(&format!("kvctl put shop/a 3; {undo}"), 8, "revision 5 has changed it")?;
     let alternative = printed::command(&refusal, "kvctl revert")?;
-    ensure!(!shell.run(&format!("{alternative} --yes"))?.contains("hush"));
+    ensure!(!shell.run(&format!("KVCTL_DISCOVERY_SRV=.. {alternative} --yes"))?.contains("hush"));
     shell.expect(&format!("KVCTL_DISCOVERY_SRV=.. {undo}"), 0, "Already restored: 2 keys")?;
     Ok(())
 }
@@ -130,7 +131,12 @@ async fn a_tenant_with_two_prefixes_can_undo_or_is_told_that_it_cannot(
     let apply = "kvctl apply apps --prefix=apps --yes --user=team:pw";
     let output = shell.expect(apply, 0, "revert apps/cart/ apps/web/ --undo=2")?;
     shell.expect(&format!("{} --user=team:pw", undo_in(&output)?), 0, "reverted 3 keys")?;
-    let output = shell.expect(&format!("touch apps/one; {apply}"), 0, "you cannot undo")?;
-    shell.expect(&format!("{} --user=root:pw", undo_in(&output)?), 0, "reverted 4 keys")?;
+    let output = shell.expect(&format!("touch apps/one; {apply}"), 0, "--exact")?;
+    shell.expect(&format!("{} --user=team:pw", undo_in(&output)?), 0, "reverted 4 keys")?;
+    shell.run(
+        "touch 'apps/\x01'; kvctl role grant-permission team readwrite 'apps/\x01' --user=root:pw",
+    )?;
+    let output = shell.expect(apply, 0, "you cannot undo")?;
+    shell.expect(&format!("{} --user=root:pw", undo_in(&output)?), 0, "reverted 5 keys")?;
     Ok(())
 }

@@ -43,7 +43,12 @@ impl ValueFormat {
                 ("JSON", Some(error.line()), error.to_string())
             }
             ValueFormat::Yaml => {
+                // Valid YAML may have more brackets or longer integers than the parser accepts.
+                kvd_base::text_file::check_depth(&String::from_utf8_lossy(value)).ok()?;
                 let error = parse_yaml(value).err()?;
+                if error.to_string().contains("128, expected") {
+                    return None;
+                }
                 ("YAML", error.location().map(|place| place.line()), error.to_string())
             }
             ValueFormat::Other => return None,
@@ -61,6 +66,23 @@ impl ValueFormat {
             ValueFormat::Yaml => ".yaml",
             ValueFormat::Other => ".txt",
         }
+    }
+}
+
+/// Returns the error if `old` is valid JSON or YAML, and `new` is not.
+pub(crate) fn new_syntax_error(key: &[u8], old: &[u8], new: &[u8]) -> Option<SyntaxError> {
+    let byte_order_mark = "\u{feff}".as_bytes();
+    // If the old value has the mark, its readers accept one.
+    let (old, new) = match old.strip_prefix(byte_order_mark) {
+        Some(old) => (old, new.strip_prefix(byte_order_mark).unwrap_or(new)),
+        None => (old, new),
+    };
+    match ValueFormat::detect(old) {
+        // A YAML file such as `{}` is also JSON.
+        ValueFormat::Json if key.ends_with(b".yaml") || key.ends_with(b".yml") => {
+            ValueFormat::Yaml.syntax_error(new)
+        }
+        format => format.syntax_error(new),
     }
 }
 

@@ -27,6 +27,9 @@ use crate::print::Streams;
 /// Number of keys whose values are read at the same time.
 const CONCURRENT_READS_MAX: usize = 32;
 
+/// The first key of a range and its end, as in a request.
+pub(super) type KeyRange = (Bytes, Bytes);
+
 /// A key that differs between two revisions. It exists in at least one of them.
 pub(crate) struct Change {
     pub(crate) key: Bytes,
@@ -50,18 +53,17 @@ pub(crate) struct RevisionDiff {
     pub(crate) to: i64,
 }
 
-/// Iterates over the keys under a prefix, fetching a page at a time.
+/// Iterates over the keys in a range, fetching a page at a time.
 struct KeyCursor {
     pages: KeyPager,
     page: std::vec::IntoIter<KeyValue>,
 }
 
 impl KeyCursor {
-    fn new(client: &Client, prefix: &[u8], revision: i64) -> Self {
-        KeyCursor {
-            pages: KeyPager::new(client, prefix, revision).keys_only(),
-            page: Vec::new().into_iter(),
-        }
+    fn new(client: &Client, (first, end): &KeyRange, revision: i64) -> Self {
+        let mut pages = KeyPager::of_range(client, first.clone(), end.clone()).keys_only();
+        pages.revision = revision;
+        KeyCursor { pages, page: Vec::new().into_iter() }
     }
 
     async fn next(&mut self) -> Result<Option<KeyValue>, Failure> {
@@ -72,16 +74,16 @@ impl KeyCursor {
     }
 }
 
-/// Compares the keys below a prefix at two revisions.
+/// Compares the keys in a range at two revisions.
 pub(crate) async fn compare_revisions(
     client: &Client,
-    prefix: &[u8],
+    range: &KeyRange,
     from: i64,
     to: i64,
     with_values: bool,
 ) -> Result<RevisionDiff, Failure> {
     let comparing = async {
-        let differences = compare_mod_revisions(client, prefix, from, to).await?;
+        let differences = compare_mod_revisions(client, range, from, to).await?;
         if with_values { differences.load_values(client).await } else { Ok(differences) }
     };
     progress::with_spinner("comparing", comparing).await
@@ -93,17 +95,16 @@ pub(crate) struct KeysAtRevision {
     pub(crate) revision: i64,
 }
 
-/// Compares the current keys under a prefix with those in a backup at `point`, which is a revision or a time.
+/// Compares the current keys in a range with those in a backup at `point`, which is a revision or a time.
 pub(crate) async fn changes_since_backup(
     client: &Client,
     backup: &Backup,
-    prefix: &[u8],
+    range: &KeyRange,
     point: &str,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
-    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-    let older = backup.read_range_at(point, bounds, to).await?;
-    let mut pages = KeyPager::new(client, prefix, 0);
+    let older = backup.read_range_at(point, range.clone(), to).await?;
+    let mut pages = KeyPager::of_range(client, range.0.clone(), range.1.clone());
     let mut pairs = BTreeMap::new();
     loop {
         let page = pages.next().await?;
@@ -115,50 +116,49 @@ pub(crate) async fn changes_since_backup(
     }
 }
 
-/// Returns the changes that one revision has made below `prefixes`, which may overlap.
+/// Returns the changes that one revision has made in `ranges`, which may overlap.
 pub(crate) async fn changes_in_revision(
     client: &Client,
     backup: Option<&Backup>,
-    prefixes: &[Vec<u8>],
+    ranges: &[KeyRange],
     revision: i64,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
     let mut changes = Vec::new();
-    for prefix in prefixes {
-        changes.extend(changes_below(client, backup, prefix, revision, to).await?.changes);
+    for range in ranges {
+        changes.extend(changes_in_range(client, backup, range, revision, to).await?.changes);
     }
     changes.sort_by(|a, b| a.key.cmp(&b.key));
     changes.dedup_by(|a, b| a.key == b.key);
     Ok(RevisionDiff { changes, from: revision - 1, to: revision })
 }
 
-async fn changes_below(
+async fn changes_in_range(
     client: &Client,
     backup: Option<&Backup>,
-    prefix: &[u8],
+    range: &KeyRange,
     revision: i64,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
     let Some(backup) = backup else {
-        return compare_revisions(client, prefix, revision - 1, revision, true).await;
+        return compare_revisions(client, range, revision - 1, revision, true).await;
     };
-    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(prefix));
-    let older = backup.read_range_at(&(revision - 1).to_string(), bounds.clone(), to).await?;
+    let older = backup.read_range_at(&(revision - 1).to_string(), range.clone(), to).await?;
     Ok(RevisionDiff::compare_values(
         older,
-        backup.read_range_at(&revision.to_string(), bounds, to).await?,
+        backup.read_range_at(&revision.to_string(), range.clone(), to).await?,
     ))
 }
 
 /// Compares two revisions without reading values: pairs with the same `mod_revision` are equal.
 async fn compare_mod_revisions(
     client: &Client,
-    prefix: &[u8],
+    range: &KeyRange,
     from: i64,
     to: i64,
 ) -> Result<RevisionDiff, Failure> {
-    let mut old = KeyCursor::new(client, prefix, from);
-    let mut new = KeyCursor::new(client, prefix, to);
+    let mut old = KeyCursor::new(client, range, from);
+    let mut new = KeyCursor::new(client, range, to);
     let mut before = old.next().await?;
     let mut after = new.next().await?;
     let mut changes = Vec::new();
@@ -268,19 +268,19 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     if let Some(backup) = &backup {
         backup.warn_if_from_other_cluster(client, to).await?;
     }
+    let bounds = Span::Prefix.bounds(Bytes::copy_from_slice(&prefix));
     let mut remark = None;
     let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
-            let bounds = Span::Prefix.bounds(prefix.into());
             let older = backup.read_range_at(&args.from, bounds.clone(), to).await?;
             RevisionDiff::compare_values(older, backup.read_range_at(&args.to, bounds, to).await?)
         }
-        Some(backup) => changes_since_backup(client, &backup, &prefix, &args.from, to).await?,
+        Some(backup) => changes_since_backup(client, &backup, &bounds, &args.from, to).await?,
         None => {
             let from;
             (from, remark) = resolve_diff_start(client, &prefix, &args.from).await?;
             let until = resolve_revision(client, &prefix, &args.to).await?;
-            compare_revisions(client, &prefix, from, until, with_values).await?
+            compare_revisions(client, &bounds, from, until, with_values).await?
         }
     };
     for change in &difference.changes {

@@ -5,19 +5,20 @@
 //! By default, keys with a lease are skipped, because they belong to a running program such as a lock holder.
 //! Restoring such a key without its lease would make it permanent, and deleting it would release the lock.
 
+use bytes::Bytes;
 use kvd_base::amounts::counted;
-use kvd_client::Client;
+use kvd_base::escape::shell_word;
+use kvd_client::{Client, Span};
 
 use super::changes::{
-    Change, RevisionDiff, changes_in_revision, changes_since_backup, compare_revisions,
+    Change, KeyRange, RevisionDiff, changes_in_revision, changes_since_backup, compare_revisions,
 };
 use super::from_backup::{Backup, ClusterConnection};
 use super::later_writes;
 use super::plan::{
     LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, revert_command, value_of,
 };
-use super::times::HistoryPoint;
-use super::times::resolve_past_revision;
+use super::times::{HistoryPoint, current_revision, resolve_past_revision};
 use crate::args::{Globals, RevertArgs};
 use crate::commands::keys::lease_cache::LeaseCache;
 use crate::commands::output::{confirm, key_excerpt};
@@ -102,7 +103,7 @@ async fn plan_and_revert(
     };
     plan.print(&style, to)?;
     write!(to.err, "{remarks}")?;
-    confirm_and_revert(client, plan, &undone, globals, args.yes, to).await.map(Some)
+    confirm_and_revert(client, plan, &undone, globals, args, to).await.map(Some)
 }
 
 /// Returns the changes to undo. Only `--undo` has more than one prefix.
@@ -114,17 +115,39 @@ async fn read_difference(
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
     let prefix = &prefixes[0];
+    let ranges = Vec::from_iter(prefixes.iter().map(|word| key_range(word, args)));
     match (args.undo, backup) {
-        (Some(revision), _) => changes_in_revision(client, backup, prefixes, revision, to).await,
-        (None, Some(backup)) => changes_since_backup(client, backup, prefix, &args.to, to).await,
+        // This is probably another cluster, in which the revision has changed nothing.
+        (Some(revision), None)
+            if args.strict && revision > current_revision(client, prefix).await? =>
+        {
+            Ok(RevisionDiff { changes: Vec::new(), from: revision - 1, to: revision })
+        }
+        (Some(revision), _) => changes_in_revision(client, backup, &ranges, revision, to).await,
+        (None, Some(backup)) => {
+            changes_since_backup(client, backup, &ranges[0], &args.to, to).await
+        }
         (None, None) => {
             let old_revision = resolve_past_revision(client, prefix, &args.to).await?;
             let until = args.until.unwrap_or_default();
             if (1..old_revision).contains(&until) {
                 return Err(Failure::bad_args("--until must not be earlier than --to"));
             }
-            compare_revisions(client, prefix, old_revision, until, true).await
+            compare_revisions(client, &ranges[0], old_revision, until, true).await
         }
+    }
+}
+
+/// Returns the keys that an argument stands for. A tenant's permission need not cover a whole prefix.
+fn key_range(word: &[u8], args: &RevertArgs) -> KeyRange {
+    let key = Bytes::copy_from_slice(word);
+    match &args.range_end {
+        Some(end) => {
+            let (first, no_end) = Span::FromKey.bounds(key);
+            (first, if end.is_empty() { no_end } else { bytes(end).into() })
+        }
+        None if args.exact => (key, [word, b"\0"].concat().into()),
+        None => Span::Prefix.bounds(key),
     }
 }
 
@@ -146,7 +169,12 @@ fn describe_target(
 /// Returns the flags that a suggested `revert` shares with this one, each preceded by a space.
 fn flags_for_advice(globals: &Globals, args: &RevertArgs) -> String {
     let hiding = if args.show_values { "" } else { " --show-values=false" };
-    format!("{hiding}{}{}", args.backup.to_flags(), globals.connection_flags)
+    let span = match &args.range_end {
+        Some(end) => &format!(" --range-end={}", shell_word(bytes(end))),
+        None if args.exact => " --exact",
+        None => "",
+    };
+    format!("{span}{hiding}{}{}", args.backup.to_flags(), globals.connection_flags)
 }
 
 /// Removes the keys that have changed after `difference`. With `--strict`, returns those that have a third
@@ -225,6 +253,15 @@ fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
         _ if args.until.is_some() && (args.undo.is_some() || args.backup.from_backup.is_some()) => {
             "--until cannot be combined with --undo or --from-backup"
         }
+        _ if args.exact && (args.words.is_empty() || args.words.iter().any(|it| it.is_empty())) => {
+            "--exact requires a key that is not empty"
+        }
+        _ if args.range_end.is_some() && (args.exact || args.words.len() > 1) => {
+            "--range-end cannot be combined with --exact or with several keys"
+        }
+        _ if args.only_deleted && (args.exact || args.range_end.is_some()) => {
+            "--only-deleted cannot be combined with --exact or --range-end"
+        }
         _ => return Ok(()),
     }))
 }
@@ -234,16 +271,17 @@ async fn confirm_and_revert(
     plan: Plan,
     undone: &[Change],
     globals: &Globals,
-    is_confirmed: bool,
+    args: &RevertArgs,
     to: &mut Streams<'_>,
 ) -> Result<usize, Failure> {
     let changes = plan.into_changes();
     let keys = counted(changes.len() as u64, "key");
     let question = globals.prompt_with_profile(&format!("Revert {keys}?"));
-    if !changes.is_empty() && !is_confirmed && !confirm(&question, to)? {
+    if !changes.is_empty() && !args.yes && !confirm(&question, to)? {
         return Err(Failure::error("nothing was written; add --yes to confirm"));
     }
-    progress::with_spinner("writing the keys", undo_changes(client, &changes, undone)).await?;
+    progress::with_spinner("writing the keys", undo_changes(client, &changes, undone, args))
+        .await?;
     Ok(changes.len())
 }
 
@@ -278,7 +316,12 @@ async fn make_plan(
 
 /// Undoes all changes, in one transaction if the server accepts it, so that watchers see no half of an undone
 /// `apply`. That transaction also requires the keys of `undone` to be unchanged.
-async fn undo_changes(client: &Client, changes: &[Change], undone: &[Change]) -> Outcome {
+async fn undo_changes(
+    client: &Client,
+    changes: &[Change],
+    undone: &[Change],
+    args: &RevertArgs,
+) -> Outcome {
     let mut is_whole = changes.iter().map(size_in_txn).sum::<usize>() <= DEFAULT_REQUEST_BYTES_MAX;
     let mut keys_max = TXN_KEYS_MAX;
     let mut written = 0;
@@ -309,9 +352,15 @@ async fn undo_changes(client: &Client, changes: &[Change], undone: &[Change]) ->
             }
         };
         if !response.succeeded {
-            return Err(Failure::error(format!(
-                "another client changed a key; {done}: run the command again"
-            )));
+            let code = if args.strict && written == 0 {
+                failure::CONDITION_FAILED
+            } else {
+                failure::ERROR
+            };
+            return Err(Failure::new(
+                code,
+                format!("another client changed a key; {done}: run the command again"),
+            ));
         }
         written += part.len();
     }

@@ -14,15 +14,16 @@ use prost::Message as _;
 use serde_json::json;
 
 use super::directory::is_hidden;
+use super::input_limits::InputLimits;
 use super::source::Source;
 use super::txn_limits::{
     DEFAULT_REQUEST_BYTES_MAX, check_key_count, exceeds_limits, import_advice, is_too_large,
     size_advice,
 };
-use super::undo_scope::{common_prefix, readable_prefixes};
+use super::undo_scope::{common_prefix, undo_scope};
 use crate::args::{ApplyArgs, Globals, KubernetesViewArgs};
 use crate::commands::Session;
-use crate::commands::keys::format::ValueFormat;
+use crate::commands::keys::format::new_syntax_error;
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::outage::notify;
 use crate::commands::output::{confirm, key_excerpt, wants_json};
@@ -42,7 +43,7 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
     let json = wants_json(globals)?;
     let prefix = args.prefix();
     let path = check_args(args)?;
-    let source = Source::read(path, &prefix, args.encoding)?;
+    let source = Source::read(path, &prefix, args.encoding, InputLimits::new(globals))?;
     let session = Session::open(globals, to).await?;
     let current_pairs = read_current_pairs(&session.client, &source, args).await?;
     source.check_submodules(&current_pairs)?;
@@ -57,12 +58,12 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
     let mut summary = "no changes".to_owned();
     let mut revision = None;
     if let Some(first) = changes.first() {
-        let remedy = import_advice(globals, args, path);
+        let remedy = import_advice(globals, args, path) + &large_value_remark(&changes);
         check_key_count(&session.client, &first.key, changes.len(), &remedy).await?;
-        let scope = readable_prefixes(&session.client, &prefix, &changes).await?;
+        let scope = undo_scope(&session.client, &prefix, &changes).await?;
         if scope.is_none() {
             notify(
-                "Warning: you cannot undo this change, because `revert` must read a prefix of each key.",
+                "Warning: you cannot undo this change, because you may read no printable prefix of a key.",
             );
         }
         if args.dry_run {
@@ -74,13 +75,13 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
         } else {
             let client = confirm_and_connect(&session, globals, args.yes, &keys, to)?;
             let new_revision = write(&client, &changes, &remedy).await?;
+            let lead = if scope.is_some() { "To" } else { "An administrator can" };
+            let (words, span) = scope.unwrap_or_else(|| (vec![common_prefix(&changes)], ""));
             let flags = format!(
-                "--undo={new_revision} --strict --show-values=false{}",
+                "--undo={new_revision}{span} --strict --show-values=false{}",
                 globals.connection_flags
             );
-            let lead = if scope.is_some() { "To" } else { "An administrator can" };
-            let undo =
-                revert_command(&scope.unwrap_or_else(|| vec![common_prefix(&changes)]), &flags);
+            let undo = revert_command(&words, &flags);
             summary =
                 format!("changed {keys} in revision {new_revision}\n{lead} take it back: {undo}");
             revision = Some(new_revision);
@@ -178,7 +179,7 @@ fn find_warnings(source: &Source, current_pairs: &[KeyValue], args: &ApplyArgs) 
                 ));
             }
         } else if value.len().max(kv.value.len()) <= CHECKED_BYTES_MAX
-            && let Some(error) = ValueFormat::detect(&kv.value).syntax_error(value)
+            && let Some(error) = new_syntax_error(&kv.key, &kv.value, value)
         {
             warnings.push(format!("{key} was valid, and becomes {}", error.summary));
         }
@@ -276,6 +277,16 @@ async fn write(client: &Client, changes: &[Change], remedy: &str) -> Result<i64,
     }
 }
 
+/// Names a key that neither smaller parts nor `import` can write within the default limit, if there is one.
+fn large_value_remark(changes: &[Change]) -> String {
+    let Some(part) = changes.chunks(1).find(|part| txn_bytes(part) > DEFAULT_REQUEST_BYTES_MAX)
+    else {
+        return String::new();
+    };
+    let key = key_excerpt(&part[0].key);
+    format!("The key {key} alone needs more than the default limit, even with `import`.\n")
+}
+
 fn txn_bytes(changes: &[Change]) -> usize {
-    guarded_txn(changes, &[]).into_request().encoded_len()
+    changes.chunks(1).map(|part| guarded_txn(part, &[]).into_request().encoded_len()).sum()
 }

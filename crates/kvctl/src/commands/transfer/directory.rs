@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 
 use kvd_base::amounts::size;
 
-use super::records::{PARSE_BATCH_BYTES, RECORD_BYTES_MAX, Record};
+use super::input_limits::InputLimits;
+use super::records::{PARSE_BATCH_BYTES, Record};
 use crate::commands::output::key_excerpt;
 use crate::failure::{Failure, Outcome};
 
@@ -28,6 +29,7 @@ pub(super) fn refusal(path: &Path, why: impl Display) -> Failure {
 
 #[derive(Default)]
 pub(super) struct Directory {
+    limits: InputLimits,
     /// The real paths of the folders that are being listed, beginning with the directory itself.
     open_folders: Vec<PathBuf>,
     /// The target of [`KUBERNETES_DATA_LINK`] before the listing.
@@ -41,10 +43,14 @@ pub(super) struct Directory {
 }
 
 impl Directory {
-    pub(super) fn list(path: &Path, prefix: &[u8]) -> Result<Directory, Failure> {
+    pub(super) fn list(
+        path: &Path,
+        prefix: &[u8],
+        limits: InputLimits,
+    ) -> Result<Directory, Failure> {
         let root = path.canonicalize().map_err(|error| refusal(path, error))?;
         let version = root.join(KUBERNETES_DATA_LINK).read_link().ok();
-        let mut directory = Directory { version, ..Directory::default() };
+        let mut directory = Directory { limits, version, ..Directory::default() };
         directory.open_folders.push(root.clone());
         directory.list_folder(&root, prefix)?;
         if directory.files.is_empty() {
@@ -115,11 +121,12 @@ impl Directory {
         if !metadata.is_file() {
             return Err(refusal(path, "this is not a regular file: move it out of the directory"));
         }
-        if metadata.len() > RECORD_BYTES_MAX as u64 {
+        if metadata.len() > self.limits.record_bytes {
             let why = format!(
-                "this file of {} exceeds the limit of {} for one value: move it out of the directory",
+                "this file of {} exceeds the limit of {} for one value: move it out of the directory, or \
+                 raise --max-request-bytes",
                 size(metadata.len()),
-                size(RECORD_BYTES_MAX as u64)
+                size(self.limits.record_bytes)
             );
             return Err(refusal(path, why));
         }

@@ -16,6 +16,7 @@ use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, 
 use tokio::task::JoinSet;
 
 use super::directory::Directory;
+use super::input_limits::{InputLimits, check_first_line};
 use super::records::{Record, RecordReader, invalid_line_failure};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
@@ -71,7 +72,7 @@ impl ImportCounts {
 type InFlightWrites = JoinSet<kvd_client::Result<WriteOutcome>>;
 
 pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
-    let input = Input::open(args)?;
+    let input = Input::open(args, InputLimits::new(globals))?;
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let mut tally = ImportCounts::default();
@@ -125,13 +126,13 @@ enum Input {
 }
 
 impl Input {
-    fn open(args: &ImportArgs) -> Result<Input, Failure> {
+    fn open(args: &ImportArgs, limits: InputLimits) -> Result<Input, Failure> {
         let prefix = args.prefix();
         if let [path] = &args.words[..]
             && path != "-"
             && Path::new(path).is_dir()
         {
-            return Directory::list(Path::new(path), &prefix).map(Input::Directory);
+            return Directory::list(Path::new(path), &prefix, limits).map(Input::Directory);
         }
         let input = open_input(&args.words)?;
         if !prefix.is_empty() {
@@ -139,7 +140,7 @@ impl Input {
                 "--prefix requires a directory: exported keys keep their names",
             ));
         }
-        RecordReader::new(input, args.encoding)
+        RecordReader::new(input, args.encoding, limits)
             .map(Input::Json)
             .map_err(|error| Failure::invalid_input(error.to_string()))
     }
@@ -155,12 +156,17 @@ impl Input {
 /// Opens the file that the arguments specify, or standard input.
 fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
     match words {
-        [] => Ok(Box::new(std::io::stdin().lock())),
-        [file] if file == "-" => Ok(Box::new(std::io::stdin().lock())),
-        [file] => match File::open(file) {
-            Ok(file) => Ok(Box::new(BufReader::new(file))),
-            Err(error) => Err(Failure::error(format!("{}: {error}", file.to_string_lossy()))),
-        },
+        [path] if path != "-" => {
+            let file = File::open(path)
+                .map_err(|error| Failure::error(format!("{}: {error}", path.to_string_lossy())))?;
+            check_first_line(&file).map_err(|error| Failure::invalid_input(error.to_string()))?;
+            Ok(Box::new(BufReader::new(file)))
+        }
+        [] | [_] => {
+            let input = std::io::stdin().lock();
+            check_first_line(&input).map_err(|error| Failure::invalid_input(error.to_string()))?;
+            Ok(Box::new(input))
+        }
         _ => Err(Failure::bad_args("import reads one file or directory, or standard input")),
     }
 }

@@ -18,20 +18,13 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
+use super::input_limits::{InputLimits, SPLIT_REMEDY};
 use crate::args::ImportEncoding;
 use crate::commands::output::excerpt;
 use crate::failure::Failure;
 
 /// Approximate size of the records that are parsed and validated together, before any of them is written.
 pub(super) const PARSE_BATCH_BYTES: usize = 16 << 20;
-/// Maximum size of the input for one key.
-pub(super) const RECORD_BYTES_MAX: usize = 64 << 20;
-/// Maximum memory for one list of records, which is parsed as a whole.
-const LIST_BYTES_MAX: usize = 512 << 20;
-/// Maximum size of UTF-16 input, which is converted as a whole.
-const UTF16_BYTES_MAX: u64 = 250 << 20;
-/// A longer line is read in pieces. One piece reveals a record that is too long, before it is parsed.
-const PIECE_BYTES_MAX: u64 = RECORD_BYTES_MAX as u64 + (1 << 20);
 /// The memory for a parsed object without its text, including the overhead of two allocations.
 const OBJECT_BYTES: usize = size_of::<InputObject>() + 64;
 const TEXT_REMEDY: &str = "add --encoding=text if it is already decoded";
@@ -111,18 +104,19 @@ pub(crate) struct RecordReader {
 }
 
 impl RecordReader {
-    pub(crate) fn new(
+    pub(super) fn new(
         mut input: Box<dyn BufRead>,
         encoding: Option<ImportEncoding>,
+        limits: InputLimits,
     ) -> io::Result<Self> {
         // These bytes begin a UTF-16 byte order mark, as PowerShell writes it. They never occur in UTF-8.
         if matches!(input.fill_buf()?, [0xfe | 0xff, ..]) {
             let mut bytes = Vec::new();
-            if input.take(UTF16_BYTES_MAX + 1).read_to_end(&mut bytes)? as u64 > UTF16_BYTES_MAX {
-                let limit = size(UTF16_BYTES_MAX);
-                return Err(io::Error::other(format!(
-                    "UTF-16 input exceeds the limit of {limit}: convert it to UTF-8"
-                )));
+            // The conversion holds three copies of the text.
+            let bytes_max = limits.memory_bytes / 4;
+            if input.take(bytes_max).read_to_end(&mut bytes)? as u64 == bytes_max {
+                let message = limits.memory_refusal("this UTF-16 input", "convert it to UTF-8");
+                return Err(io::Error::other(message));
             }
             input = Box::new(Cursor::new(kvd_base::text_file::decode(bytes)?));
         }
@@ -131,7 +125,7 @@ impl RecordReader {
                 input,
                 line: Cursor::default(),
                 number: 0,
-                sizes: SizeMeter::default(),
+                sizes: SizeMeter { limits, ..SizeMeter::default() },
             },
             encoding,
             is_first_batch: true,
@@ -328,6 +322,7 @@ impl TextOrBase64 {
 /// Limits what the JSON parser is about to load. It has no such limit itself.
 #[derive(Default)]
 struct SizeMeter {
+    limits: InputLimits,
     /// The number of bytes since the last opening bracket.
     record_bytes: usize,
     /// The estimated memory of the current top-level value.
@@ -364,18 +359,16 @@ impl SizeMeter {
     }
 
     fn check(&self) -> io::Result<()> {
-        if self.record_bytes > RECORD_BYTES_MAX {
+        if self.record_bytes as u64 > self.limits.record_bytes {
             return Err(io::Error::other(format!(
-                "a record exceeds the limit of {}: check that this is the right file",
-                size(RECORD_BYTES_MAX as u64)
+                "a record exceeds the limit of {}: check that this is the right file, or raise \
+                 --max-request-bytes",
+                size(self.limits.record_bytes)
             )));
         }
-        if self.list_bytes > LIST_BYTES_MAX {
-            return Err(io::Error::other(format!(
-                "this list exceeds the limit of {} in memory: use `kvctl export`, or split it into records \
-                 with `jq -c '(.kvs? // .)[]'`",
-                size(LIST_BYTES_MAX as u64)
-            )));
+        // A list is parsed as a whole, and then converted to records.
+        if self.list_bytes as u64 > self.limits.memory_bytes / 2 {
+            return Err(io::Error::other(self.limits.memory_refusal("this list", SPLIT_REMEDY)));
         }
         Ok(())
     }
@@ -400,7 +393,9 @@ impl LineReader {
             let is_new_line = line.last().is_none_or(|byte| *byte == b'\n');
             self.number += usize::from(is_new_line);
             line.clear();
-            self.input.by_ref().take(PIECE_BYTES_MAX).read_until(b'\n', line)?;
+            // One piece of a long line reveals a record that is too long, before it is parsed.
+            let piece_bytes = self.sizes.limits.record_bytes.saturating_add(1 << 20);
+            self.input.by_ref().take(piece_bytes).read_until(b'\n', line)?;
             self.sizes.add(line)?;
             let start = if is_new_line && line.starts_with(b"\xef\xbb\xbf") { 3 } else { 0 };
             self.line.set_position(start);

@@ -10,13 +10,15 @@ use kvd_base::amounts::size;
 use kvd_client::KeyValue;
 
 use super::directory::{Directory, is_submodule, refusal};
+use super::input_limits::{InputLimits, check_first_line};
 use super::records::{Record, RecordReader, invalid_line_failure};
 use crate::args::ImportEncoding;
 use crate::commands::output::key_excerpt;
 use crate::failure::{Failure, Outcome};
 
-/// Maximum size of the source. It is held in memory, along with the current values and the transaction.
-const SOURCE_BYTES_MAX: u64 = 256 << 20;
+/// Maximum size of a directory's files, which are held in memory.
+const DIRECTORY_BYTES_MAX: u64 = 1 << 30;
+const SIZE_REMEDY: &str = "check the path, or use `kvctl import` for a bulk copy";
 
 /// The keys that the cluster should have.
 #[derive(Default)]
@@ -34,12 +36,13 @@ impl Source {
         path: &Path,
         prefix: &[u8],
         encoding: Option<ImportEncoding>,
+        limits: InputLimits,
     ) -> Result<Source, Failure> {
         let source = if path.is_dir() {
-            read_directory(path, prefix)?
+            read_directory(path, prefix, limits)?
         } else {
             let file = File::open(path).map_err(|error| refusal(path, error))?;
-            read_export(file, prefix, encoding).map_err(|failure| {
+            read_export(file, prefix, encoding, limits).map_err(|failure| {
                 refusal(path, failure.message)
                     .with_details("apply reads a directory, or a file from `kvctl export`.\n")
             })?
@@ -69,12 +72,10 @@ impl Source {
     }
 }
 
-fn check_size(bytes: u64) -> Outcome {
-    if bytes > SOURCE_BYTES_MAX {
-        return Err(Failure::invalid_input(format!(
-            "the source exceeds the limit of {}: check the path, or use `kvctl import` for a bulk copy",
-            size(SOURCE_BYTES_MAX)
-        )));
+fn check_memory(bytes: u64, limits: InputLimits) -> Outcome {
+    // The current values and the transaction may each be as large as the source.
+    if bytes > limits.memory_bytes / 3 {
+        return Err(Failure::invalid_input(limits.memory_refusal("the source", SIZE_REMEDY)));
     }
     Ok(())
 }
@@ -83,8 +84,10 @@ fn read_export(
     file: File,
     prefix: &[u8],
     encoding: Option<ImportEncoding>,
+    limits: InputLimits,
 ) -> Result<Source, Failure> {
-    let mut reader = RecordReader::new(Box::new(BufReader::new(file)), encoding)
+    let mut reader = check_first_line(&file)
+        .and_then(|()| RecordReader::new(Box::new(BufReader::new(file)), encoding, limits))
         .map_err(|error| Failure::invalid_input(error.to_string()))?;
     let mut source = Source::default();
     let mut bytes = 0;
@@ -95,7 +98,7 @@ fn read_export(
         }
         for record in records {
             bytes += size_of::<Record>() + record.key.len() + record.value.len();
-            check_size(bytes as u64)?;
+            check_memory(bytes as u64, limits)?;
             let key = Bytes::from(record.key);
             let name = key_excerpt(&key);
             let why = if key.is_empty() {
@@ -119,9 +122,16 @@ fn read_export(
     }
 }
 
-fn read_directory(path: &Path, prefix: &[u8]) -> Result<Source, Failure> {
-    let mut directory = Directory::list(path, prefix)?;
-    check_size(directory.bytes)?;
+fn read_directory(path: &Path, prefix: &[u8], limits: InputLimits) -> Result<Source, Failure> {
+    let mut directory = Directory::list(path, prefix, limits)?;
+    if directory.bytes > DIRECTORY_BYTES_MAX {
+        let limit = size(DIRECTORY_BYTES_MAX);
+        return Err(refusal(
+            path,
+            format!("the directory exceeds the limit of {limit}: {SIZE_REMEDY}"),
+        ));
+    }
+    check_memory(directory.bytes, limits)?;
     let mut source = Source::default();
     loop {
         let records = directory.next_batch()?;

@@ -9,9 +9,24 @@ use kvd_client::{Client, GetOptions, WireError};
 
 use crate::commands::past::changes::Change;
 
+/// Returns the arguments of a `revert` that the user may run for `changes`, and the flag that they need.
+/// Returns `None` if the user may read only single keys that cannot be printed.
+pub(super) async fn undo_scope<'k>(
+    client: &Client,
+    prefix: &'k [u8],
+    changes: &'k [Change],
+) -> kvd_client::Result<Option<(Vec<&'k [u8]>, &'static str)>> {
+    if let Some(prefixes) = readable_prefixes(client, prefix, changes).await? {
+        return Ok(Some((prefixes, "")));
+    }
+    let keys = Vec::from_iter(changes.iter().map(|change| &change.key[..]));
+    let are_printable = keys.iter().all(|key| printable_start(key) == *key);
+    Ok(are_printable.then_some((keys, " --exact")))
+}
+
 /// Returns prefixes that contain all `changes` and that the user may read. Returns `None` if there are none,
 /// as with permissions for single keys.
-pub(super) async fn readable_prefixes<'k>(
+async fn readable_prefixes<'k>(
     client: &Client,
     prefix: &'k [u8],
     changes: &'k [Change],
