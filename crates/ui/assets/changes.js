@@ -79,13 +79,12 @@ class ChangesView {
     this.summary.textContent = 'Comparing…';
     try {
       // The user may type another prefix in the meantime.
-      const prefix = unescape(this.prefix.value);
-      const range = formRange(prefix);
+      const range = this.range();
       await checkAccess('read', range);
       const times = await knownTimes(signal);
       const from = revisionAt(this.since.value.trim(), times);
       const then = from && (await keysAt(range, from, signal).catch(nullIfCompacted));
-      if (then) await this.compare(prefix, range, then, times, signal);
+      if (then) await this.compare(range, then, times, signal);
       else await this.offerOldest(times, signal);
     } catch (error) {
       if (api.isAborted(error)) return;
@@ -95,13 +94,13 @@ class ChangesView {
   }
 
   /** Lists the differences between the keys of `then` and those of now. */
-  async compare(prefix, range, then, times, signal) {
+  async compare(range, then, times, signal) {
     const from = then.revision;
     const now = await keysAt(range, null, signal);
     this.changes = await withoutRewritten(differences(then.keys, now.keys), from, now.revision, signal);
     this.from = from;
     this.until = now.revision;
-    this.compared = range.text || prefix.includes(0) ? null : prefix;
+    this.compared = range;
     const time = timeOf(times, from);
     const since = `from revision ${from}${time ? ` (${time})` : ''} to ${now.revision}`;
     const what = ['added', 'removed', 'changed'].map((kind) => {

@@ -5,7 +5,7 @@
 // @ts-check
 
 import * as api from './api.js';
-import { escape, fromBase64, keyAfter, prefixRange, shellWord, toBase64 } from './bytes.js';
+import { equal, escape, fromBase64, keyAfter, prefixRange, shellWord, toBase64 } from './bytes.js';
 import { button, count, h, lastingToast, pause, plural } from './dom.js';
 import { mayRead, session } from './session.js';
 
@@ -74,7 +74,7 @@ export function offerUndo(text, deletions) {
   const undo = new Undo(notice, {
     plan,
     total: deletions.reduce((sum, { keys }) => sum + keys, 0),
-    command: deletions.toReversed().map(({ revision, entries }) => revertCommand(prefixesOf(entries), `--undo=${revision}`)).join('\n'),
+    command: deletions.toReversed().flatMap(deletionCommands).join('\n'),
     skipsExisting: true,
     summary: (keys) => `${keys} restored.${leased ? ` Skipped ${plural(leased, 'key')} with a lease.` : ''}`,
   });
@@ -82,15 +82,15 @@ export function offerUndo(text, deletions) {
 }
 
 /**
- * Runs `steps`, which take back the changes under `prefix` between two revisions. Stops if another client has
- * changed a key. `prefix` is null for another kind of range, which kvctl cannot revert.
+ * Runs `steps`, which take back the changes in `range` between two revisions. Stops if another client has
+ * changed a key.
  * @param {Step[]} steps
  */
-export function undoPeriod(steps, prefix, from, until) {
+export function undoPeriod(steps, range, from, until) {
   return new Undo(lastingToast(), {
     plan: async () => steps,
     total: steps.length,
-    command: prefix ? revertCommand([prefix], `--to=${from} --until=${until}`) : '',
+    command: rangeCommand(range, `--to=${from} --until=${until}`),
     skipsExisting: false,
     summary: (keys) => `${keys} reverted to revision ${from}.`,
   }).run();
@@ -189,7 +189,7 @@ class Undo {
     const answer = await api.call('kv/txn', {
       compare: part.map(({ key, seen }) => ({ target: 'MOD', result: 'EQUAL', key, mod_revision: seen })),
       success: part.map(({ key, from, value }) => (from === null ? { request_delete_range: { key } } : { request_put: { key, value } })),
-      failure: part.map(({ key }) => ({ request_range: { key, keys_only: true } })),
+      failure: part.map(({ key }) => ({ request_range: { key, keys_only: !this.isUnsure } })),
     }).catch((error) => {
       this.isUnsure ||= !(error.status >= 400 && error.status < 500);
       throw error;
@@ -198,9 +198,13 @@ class Undo {
     if (answer.succeeded) {
       this.written += this.steps.splice(0, part.length).length;
     } else {
-      const changed = part.filter(({ seen }, i) => (answer.responses[i].response_range.kvs?.[0]?.mod_revision ?? '0') !== seen);
-      if (!this.task.skipsExisting) throw new Error(`${escape(fromBase64(changed[0].key))} was changed in the meantime, and will keep that change.`);
-      this.existing.push(...changed);
+      const current = new Map(part.map((step, i) => [step, answer.responses[i].response_range.kvs?.[0]]));
+      const changed = part.filter((step) => (current.get(step)?.mod_revision ?? '0') !== step.seen);
+      // The write whose answer was lost may have made these changes.
+      const foreign = changed.filter((step) => !(this.isUnsure && isResultOf(step, current.get(step))));
+      if (foreign.length && !this.task.skipsExisting) throw new Error(`${escape(fromBase64(foreign[0].key))} was changed in the meantime, and will keep that change.`);
+      this.existing.push(...foreign);
+      this.written += changed.length - foreign.length;
       this.steps.splice(0, part.length, ...part.filter((step) => !changed.includes(step)));
     }
     this.isUnsure = false;
@@ -212,6 +216,11 @@ class Undo {
     else if (error.throttled && /too many requests/.test(error.message) && this.waits++ < WAITS_MAX) await pause(1_000);
     else throw error;
   }
+}
+
+/** Returns true if `pair`, which is undefined for an absent key, is what `step` writes. */
+function isResultOf(step, pair) {
+  return pair ? (pair.value ?? '') === step.value && (pair.lease ?? '0') === '0' : step.from === null;
 }
 
 function showStopped(notice, id, text, command, actions) {
@@ -232,15 +241,32 @@ function withStorage(work) {
 }
 
 /**
- * Returns few prefixes that contain `entries`. They may contain more, because `--undo` takes back only one revision.
- * @param {Entry[]} entries
+ * Returns the commands that undo a deletion. Their prefixes may contain other keys, because `--undo` takes back only
+ * one revision.
+ * @param {Deletion} deletion
  */
-function prefixesOf(entries) {
+function deletionCommands({ revision, entries }) {
   const names = entries.map(({ name }) => name);
   // An argument cannot contain a zero byte.
   const end = names[0].findIndex((byte, i) => byte === 0 || names.some((name) => name[i] !== byte));
   const common = end < 0 ? names[0] : names[0].subarray(0, names[0].subarray(0, end).lastIndexOf('/'.charCodeAt(0)) + 1);
-  return mayRead(prefixRange(common)) ? [common] : names;
+  const target = `--undo=${revision}`;
+  if (mayRead(prefixRange(common))) return [revertCommand([common], target)];
+  const prefixes = names.filter((name) => mayRead(prefixRange(name)));
+  const keys = names.filter((name) => !prefixes.includes(name));
+  const commands = prefixes.length ? [revertCommand(prefixes, target)] : [];
+  if (keys.length) commands.push(revertCommand(keys, `--exact ${target}`));
+  return commands;
+}
+
+/** Returns the command for exactly this range, or '' if a bound contains a zero byte, which no argument can. */
+function rangeCommand({ key, end }, target) {
+  // A single zero byte stands for no bound.
+  const [first, limit] = [key, end].map((bound) => (bound.length === 1 && bound[0] === 0 ? new Uint8Array(0) : bound));
+  if (first.includes(0)) return '';
+  if (equal(end, prefixRange(first).end)) return revertCommand([first], target);
+  if (equal(end, keyAfter(first))) return revertCommand([first], `--exact ${target}`);
+  return limit.includes(0) ? '' : revertCommand([first], `--range-end=${shellWord(limit)} ${target}`);
 }
 
 /** Returns a `kvctl revert` command for this cluster and user. */

@@ -10,7 +10,9 @@ use kvd_tests::printed;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::users::sign_in;
 use super::{look, no_complaints, turn};
+use crate::kvctl_scripts::Shell;
 
 const FOLDER: &str = "it's $a/";
 const KEYS: usize = 120;
@@ -29,6 +31,16 @@ window.fetch = async (url, init) => {
   const response = await send(url, init);
   if (isWrite && (await response.clone().json()).succeeded) writes++;
   return response;
+};";
+
+/// Loses the answer to the page's next write.
+const LOSE_ANSWER: &str = "
+const send = fetch;
+window.fetch = async (url, init) => {
+  const response = await send(url, init);
+  if (!String(init.body).includes('request_put')) return response;
+  window.fetch = send;
+  throw new Error('cut');
 };";
 
 /// Another client, and the keys that the store must have after the undo.
@@ -114,6 +126,52 @@ async fn undos_beside_another_writer_match_a_model() -> Result<()> {
     no_complaints(browser)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn a_tenant_without_a_prefix_can_finish_an_undo() -> Result<()> {
+    let turn = turn().await?;
+    let browser = &turn.browser;
+    let shell = Shell(Cluster::start(1, &["--bcrypt-cost=4", "--max-txn-ops=3"]).await?);
+    shell.run(
+        "for key in a b c d m; do kvctl put $key 1; done; kvctl del a z; kvctl put one 1
+         kvctl user add root:pw; kvctl user add team:pw; kvctl role add team; kvctl user grant-role team team
+         for keys in 'a m' one; do kvctl role grant-permission team readwrite $keys; done; kvctl auth enable",
+    )?;
+    browser.open(&format!("{}/ui/#/changes?since=6", shell.0.members[0].client_url()))?;
+    sign_in(browser, "team", "pw").await?;
+    browser.click("button", "Undo these changes…")?;
+    browser.run(LOSE_ANSWER)?;
+    browser.click("dialog button", "Undo")?;
+    shell.expect(
+        &format!("{} --password=pw", finishing_command(browser).await?),
+        0,
+        "reverted 1 key",
+    )?;
+    browser.click("button", "Dismiss")?;
+
+    browser.eval("location.hash = '#/keys?k=one'")?;
+    browser.click(".detail button", "Delete…")?;
+    browser.click("dialog button", "Delete")?;
+    browser.run(LOSE_ANSWER)?;
+    browser.click("#toasts button", "Undo")?;
+    let command = finishing_command(browser).await?;
+    browser.click("#toasts button", "Continue")?;
+    browser.until_shown("1 key restored.").await?;
+    shell.expect(
+        &format!("kvctl del one --user=team:pw; {command} --password=pw"),
+        0,
+        "reverted 1 key",
+    )?;
+    let keys = shell.run("kvctl get a z --keys-only --user=root:pw")?;
+    ensure!(keys.split_whitespace().eq(["a", "b", "c", "d", "one"]), "{keys}");
+    no_complaints(browser)
+}
+
+async fn finishing_command(browser: &Browser) -> Result<String> {
+    let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
+    Ok(format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?))
+}
+
 async fn delete_and_begin_undo(browser: &Browser, model: &mut Model, keys: usize) -> Result<()> {
     browser.eval(&format!("location.hash = \"#/keys?p={FOLDER}\""))?;
     browser.click("button", "Delete this folder…")?;
@@ -127,11 +185,9 @@ async fn delete_and_begin_undo(browser: &Browser, model: &mut Model, keys: usize
 }
 
 async fn finish_in_a_shell(browser: &Browser, model: &mut Model) -> Result<()> {
-    let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
+    let line = finishing_command(browser).await?;
     model.write_at_random().await?;
     ensure!(model.missing_keys().await? > 0);
-    let line =
-        format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?);
     printed::succeed(&mut printed::shell(&line)?)?;
     assert_eq!(model.missing_keys().await?, 0);
     browser.click("button", "Dismiss")
