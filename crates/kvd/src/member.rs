@@ -344,8 +344,11 @@ impl V2 for ServedMember {
         })
     }
 
-    fn node_bytes(&self, path: &[u8]) -> u64 {
-        self.v2.node_bytes(path)
+    fn node_bytes<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<u64, tonic::Status>> {
+        Box::pin(async move {
+            self.member.wait_installed().await?;
+            Ok(self.v2.node_bytes(path))
+        })
     }
 
     fn get(

@@ -12,6 +12,7 @@ mod garbage;
 pub(crate) mod key_index;
 pub(crate) mod key_tree;
 mod loader;
+mod lock;
 mod meters;
 pub(crate) mod restore;
 mod run;
@@ -26,7 +27,9 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use self::key_index::{KeyIndex, KeyState};
 use self::key_tree::{CountLimits, Key, KeySlot, Span};
+use self::lock::IndexLock;
 use crate::error::{Error, Result};
+use crate::options::OnWait;
 use crate::pin::Holds;
 use crate::revision::Revision;
 pub(crate) use bounded::HistoryPoint;
@@ -115,7 +118,7 @@ pub(crate) type Previous = Option<(KeyState, i64)>;
 
 #[derive(Debug)]
 pub(crate) struct Index {
-    state: RwLock<IndexContent>,
+    state: IndexLock,
     // Copies of the revisions in `state`, which can be read without the lock. They are written under the
     // lock.
     current: AtomicI64,
@@ -128,16 +131,26 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    pub(crate) fn new(state: IndexContent) -> Self {
-        let index = Index {
+    pub(crate) fn new(state: IndexContent, on_wait: Option<OnWait>) -> Self {
+        Index {
             current: AtomicI64::new(state.current),
             compacted: AtomicI64::new(state.compacted),
-            state: RwLock::new(IndexContent::default()),
+            state: IndexLock {
+                content: RwLock::new(state),
+                is_installing: false.into(),
+                on_wait: on_wait.unwrap_or(|wait| wait()),
+            },
             installs: AtomicU64::new(0),
             holds: Arc::default(),
-        };
-        *index.state.write() = state;
-        index
+        }
+    }
+
+    pub(crate) fn is_installing(&self) -> bool {
+        self.state.is_installing.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_installing(&self, is_installing: bool) {
+        self.state.is_installing.store(is_installing, Ordering::Release);
     }
 
     /// The newest revision that readers can see.
@@ -153,6 +166,11 @@ impl Index {
     /// Like [`Self::compacted`], but first waits for any snapshot that is being installed.
     pub(crate) fn compacted_after_install(&self) -> i64 {
         self.state.read().compacted
+    }
+
+    /// Like [`Self::compacted_after_install`], but returns `None` instead of waiting.
+    pub(crate) fn compacted_unless_installing(&self) -> Option<i64> {
+        self.state.read_unless_installing().map(|state| state.compacted)
     }
 
     /// Returns the sum of the hashes of all existing keys, including changes that readers cannot see yet.

@@ -35,7 +35,7 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
     let parts = Arc::new(StoreParts {
         hub: Hub::new(state.current()).within(options.watch_bytes),
         history_start: finished.into(),
-        index: Index::new(state),
+        index: Index::new(state, options.on_wait),
         records,
         ledger: Ledger::default(),
         queue,
@@ -43,7 +43,6 @@ pub fn open(dir: &Path, options: Options) -> Result<(Store, Writer)> {
         hashes: CompactionHashes::default(),
         recent_digests: RecentDigests::default(),
         keep_gate: Mutex::new(()),
-        is_installing: false.into(),
         options,
     });
     let index = recovered.position.as_ref().map_or(0, |at| at.index);

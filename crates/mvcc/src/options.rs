@@ -113,9 +113,9 @@ pub struct Options {
     pub on_compaction: Option<OnCompaction>,
     /// Called on the first fatal error: a failure of a background thread, or damage that cannot be repaired.
     pub on_fault: Option<OnFault>,
-    /// A hook that wraps reads which block on the disk or on a repair. Setting it also enables repairs:
-    /// instead of failing on a damaged record, the store waits for the caller to [supply a good
-    /// copy](crate::Store::repair_records).
+    /// A hook that wraps reads which block on the disk, a repair or a snapshot's installation. Setting it
+    /// also enables repairs: instead of failing on a damaged record, the store waits for the caller to
+    /// [supply a good copy](crate::Store::repair_records).
     pub on_wait: Option<OnWait>,
     /// Good copies to use in place of the damaged records that a [`Recheck`](crate::Recheck) has found.
     pub patches: Vec<(RevKey, Bytes)>,

@@ -1,7 +1,7 @@
 //! The parts of an open store, which its handles and threads share.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::atomic::AtomicI64;
 use std::thread::JoinHandle;
 
 use parking_lot::Mutex;
@@ -31,7 +31,6 @@ pub(crate) struct StoreParts {
     /// Keeps `HashKV` from collecting revisions from the key index while a compaction or a snapshot
     /// installation is changing that index.
     pub(crate) keep_gate: Mutex<()>,
-    pub(crate) is_installing: AtomicBool,
     pub(crate) options: Options,
 }
 

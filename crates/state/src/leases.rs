@@ -9,13 +9,14 @@
 
 mod checkpoints;
 mod clock;
+mod lock;
 mod owners;
 mod promotion;
 pub mod renewal_times;
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,7 +24,6 @@ use kvd_api::pb::kvdcommandpb::{LeaseRecord, Renewals};
 use kvd_api::pb::kvdpeerpb::LeaseRecallReply;
 use kvd_base::ids::Term;
 use kvd_mvcc::{DenseMap, Expiry, LeaseChange, Lessor, Store, Table};
-use parking_lot::Mutex;
 use prost::Message;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
@@ -32,18 +32,17 @@ use crate::auth::{LeaseKeys, Verdict};
 use crate::error::{Error, Result};
 use crate::limits;
 use clock::LeaseClock;
+use lock::LeaseLock;
 use renewal_times::{LeaderTerms, RenewalTimes};
 
 /// All leases of the cluster and, while this member is the leader, their deadlines.
 #[derive(Default)]
 pub struct Leases {
-    state: Mutex<LeaseState>,
+    state: LeaseLock,
     /// Signalled when a renewal starts to wait for its lease's [checkpoint](checkpoints) to be cleared.
     clearing_wanted: Notify,
     /// The term of the last applied entry, cached so that a term change can be detected without the lock.
     term: AtomicU64,
-    /// True while [`Self::reload`] holds the lock, for which the consensus thread must not wait.
-    is_reloading: AtomicBool,
 }
 
 struct LeaseState {
@@ -201,10 +200,15 @@ impl Leases {
     /// Replaces the leases with those in `store`, and forgets all renewal times and deadlines. Fails if a
     /// stored lease cannot be decoded.
     pub(crate) fn reload(&self, store: &Store) -> Result<()> {
-        self.is_reloading.store(true, Ordering::SeqCst);
+        self.state.is_reloading.store(true, Ordering::SeqCst);
         let result = self.replace_all(store);
-        self.is_reloading.store(false, Ordering::SeqCst);
+        self.state.is_reloading.store(false, Ordering::SeqCst);
         result
+    }
+
+    /// Returns true while the leases are loaded from a snapshot. Most other methods then block.
+    pub fn is_reloading(&self) -> bool {
+        self.state.is_reloading.load(Ordering::SeqCst)
     }
 
     fn replace_all(&self, store: &Store) -> Result<()> {
@@ -294,7 +298,7 @@ impl Leases {
     /// Records that the leader of `term` renewed the leases `ids`. Returns false, and records nothing, if a
     /// later leader has already collected this member's renewal times, or while a snapshot is installed.
     pub fn note(&self, term: Term, ids: &[i64], now: Instant) -> bool {
-        if self.is_reloading.load(Ordering::SeqCst) {
+        if self.is_reloading() {
             return false;
         }
         let mut state = self.state.lock();
@@ -423,7 +427,7 @@ impl Leases {
 
     /// Like [`Self::len`], but returns `None` instead of waiting while a snapshot's leases are loaded.
     pub fn try_len(&self) -> Option<usize> {
-        (!self.is_reloading.load(Ordering::SeqCst)).then(|| self.len())
+        (!self.is_reloading()).then(|| self.len())
     }
 
     pub fn is_empty(&self) -> bool {

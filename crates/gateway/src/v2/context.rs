@@ -26,7 +26,7 @@ pub trait V2: Send + Sync + 'static {
     ) -> BoxFuture<'_, Result<V2Reply, MemberError>>;
 
     /// Returns the size of the node at `path` in bytes, or 0 if there is none. Reads nothing from disk.
-    fn node_bytes(&self, path: &[u8]) -> u64;
+    fn node_bytes<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<u64, tonic::Status>>;
 
     /// Reads a node. If `quorum` is true, the read is linearizable.
     fn get(

@@ -89,7 +89,7 @@ async fn reserve_previous_node(
     peer: &PeerInfo,
     path: &[u8],
 ) -> Result<Option<MemoryReservation>, Status> {
-    let bytes = api.tree.node_bytes(path);
+    let bytes = api.tree.node_bytes(path).await?;
     if bytes <= RECLAIMABLE_BYTES_MIN as u64 {
         return Ok(None);
     }

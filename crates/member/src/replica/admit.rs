@@ -105,8 +105,10 @@ impl MemberContext {
             _ => false,
         };
         let mut work = Workload::without_response();
-        let is_heavy =
-            uses_stored_data && !commands::is_small(&self.store, &self.leases, request, &mut work);
+        // The stored data cannot be measured while a snapshot is installed.
+        let is_heavy = uses_stored_data
+            && (self.store.is_installing()
+                || !commands::is_small(&self.store, &self.leases, request, &mut work));
         (request.encoded_len() + work.bytes as usize, is_heavy)
     }
 

@@ -258,7 +258,14 @@ impl MemberContext {
     ///
     /// Fails with the error of `check` or of [`MemberContext::read_barrier`].
     pub async fn authorize(&self, check: impl Fn(&View) -> Verdict) -> Result<()> {
-        if !self.auth.is_enabled() || check(&self.auth.view()).is_ok() {
+        if !self.auth.is_enabled() {
+            return Ok(());
+        }
+        // The check may read a lease's keys.
+        if self.leases.is_reloading() {
+            self.wait_installed().await?;
+        }
+        if check(&self.auth.view()).is_ok() {
             return Ok(());
         }
         Box::pin(self.sync_users()).await?;

@@ -176,14 +176,13 @@ impl MemberContext {
         if freshness == Freshness::Linearizable && self.upstream.get().is_none() {
             self.read_barrier().await?;
         }
-        self.wait_installed().await?;
-        match self.upstream.get() {
-            Some(upstream) => upstream.wait_readable(freshness).await,
-            None => Ok(()),
+        if let Some(upstream) = self.upstream.get() {
+            upstream.wait_readable(freshness).await?;
         }
+        self.wait_installed().await
     }
 
-    /// Waits while a snapshot is installed, because a read would block its thread, which consensus may share.
+    /// Waits while a snapshot is installed, because a read would block a thread that serves other requests.
     pub async fn wait_installed(&self) -> Result<()> {
         if self.store.is_installing() {
             Box::pin(self.raft.wait_until(|| !self.store.is_installing())).await?;

@@ -11,7 +11,7 @@ use super::*;
 
 /// An index with `keys` keys of revision 2, of which the first one changes in revision 3.
 fn index(keys: usize) -> Index {
-    let index = Index::new(IndexContent::default());
+    let index = Index::new(IndexContent::default(), None);
     for sub in 0..keys {
         let revision = Revision::new(2, sub as i64);
         index.put(format!("{sub:05}").as_bytes(), revision, 0, |_| 1);
@@ -32,7 +32,7 @@ fn a_compaction_that_overtakes_a_visit_is_told() {
             compaction.get_or_insert_with(|| {
                 let thread = scope.spawn(|| index.begin_compaction(3));
                 // Once it waits for the lock, it is before the visit's next slice.
-                while index.state.try_read().is_some() {
+                while index.state.content.try_read().is_some() {
                     thread::yield_now();
                 }
                 thread
@@ -96,7 +96,7 @@ impl Walked {
 fn counts_are_those_of_a_walk_after_any_changes() {
     let random = &mut StdRng::seed_from_u64(seed());
     let mut walked =
-        Walked { index: Index::new(IndexContent::default()), changes: BTreeMap::new() };
+        Walked { index: Index::new(IndexContent::default(), None), changes: BTreeMap::new() };
     let mut compacted = 1;
     let key = |random: &mut StdRng| random.random_range(0..3000_u32).to_be_bytes();
     for main in 2..1500 {

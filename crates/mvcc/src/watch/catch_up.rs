@@ -178,7 +178,9 @@ fn move_to_hub(
             return Ok(false);
         }
         from = slice.end + 1;
-        hand_out(parts, group, slice, behind, Some(state))?;
+        if !hand_out(parts, group, slice, behind, Some(state))? {
+            return Ok(false);
+        }
     }
     for watcher in group.take_all() {
         // Keep the watcher's own start revision if that is later.
@@ -260,14 +262,15 @@ fn next_page(parts: &StoreParts, rest: &mut Option<Revision>) -> Result<Vec<(Rev
 }
 
 /// Queues the events in `slice` for the watchers in `group`, and cancels those whose next revision is
-/// compacted. `state` is `Some` if the caller has already locked the synced watchers.
+/// compacted. `state` is `Some` if the caller has already locked the synced watchers. Requests need that
+/// lock, so this then queues nothing and returns false instead of waiting for a snapshot's installation.
 fn hand_out(
     parts: &StoreParts,
     group: &mut Group,
     mut slice: Slice,
     behind: &mut Vec<Arc<Watcher>>,
     state: Option<&SyncedWatchers>,
-) -> Result<()> {
+) -> Result<bool> {
     let queue_max = parts.hub.budget.for_catch_up();
     // A slice cannot end inside a revision, so one revision may exceed the watchers' share of the memory.
     // Each group would then keep its own copy. An event holds its record twice, hence the factor.
@@ -286,7 +289,11 @@ fn hand_out(
     }
     // Read the compacted revision after the records, so that it covers any record that a compaction removed
     // during the read.
-    let compacted = parts.index.compacted_after_install();
+    let compacted = match parts.index.compacted_unless_installing() {
+        Some(compacted) => compacted,
+        None if state.is_some() => return Ok(false),
+        None => parts.index.compacted_after_install(),
+    };
     for watcher in group.filtered(|watcher| watcher.next() < compacted) {
         group.remove(&watcher);
         cancel(parts, &watcher, compacted, behind, state);
@@ -308,7 +315,7 @@ fn hand_out(
             watcher.set_next(end + 1);
         }
     });
-    Ok(())
+    Ok(true)
 }
 
 /// Cancels a watcher whose next revision is compacted, and notifies its client.

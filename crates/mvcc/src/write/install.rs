@@ -7,11 +7,11 @@
 //! - Begin with [`StoreParts::finished_installs`], and discard its result if that number has changed.
 //! - Read the compacted revision under the lock afterwards, as watchers do.
 //!
-//! Both block for as long as the index is rebuilt, so asynchronous code checks [`Store::is_installing`].
+//! Readers block while the index is rebuilt, inside [`Options::on_wait`](crate::Options::on_wait). That
+//! protects consensus but costs a thread per reader, so requests check [`Store::is_installing`] first.
 
 use std::fs::File;
 use std::path::Path;
-use std::sync::atomic::Ordering;
 
 use super::Writer;
 use crate::compaction;
@@ -76,14 +76,14 @@ impl Writer {
 
     /// Sets [`Store::is_installing`], which also covers the caller's work around [`Writer::switch_to`].
     pub fn set_installing(&mut self, is_installing: bool) {
-        self.parts().is_installing.store(is_installing, Ordering::Release);
+        self.parts().index.set_installing(is_installing);
     }
 }
 
 impl Store {
     /// Returns true while a read of keys may block for seconds, because a snapshot is being installed.
     pub fn is_installing(&self) -> bool {
-        self.parts().is_installing.load(Ordering::Acquire)
+        self.parts().index.is_installing()
     }
 }
 

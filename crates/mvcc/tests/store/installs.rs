@@ -3,7 +3,7 @@
 //! Each revision rewrites all keys. Each snapshot comes from a store that has removed half of the records of
 //! the revision before its last one.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -158,5 +158,32 @@ fn a_snapshot_becomes_visible_in_one_step() -> Result<(), Error> {
             }
         });
         installer.join().expect("does not panic")
+    })
+}
+
+#[test]
+fn a_reader_hands_over_its_thread_before_it_waits_for_an_installation() -> Result<(), Error> {
+    static IS_HANDED_OVER: AtomicBool = AtomicBool::new(false);
+    fn hand_over(wait: &mut dyn FnMut()) {
+        IS_HANDED_OVER.store(true, Ordering::SeqCst);
+        wait();
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let (store, mut writer) =
+        kvd_mvcc::open(dir.path(), Options { on_wait: Some(hand_over), ..options() })?;
+    let snapshot = half_compacted_snapshot(3)?;
+    let prepared = store.prepare(&mut &snapshot.bytes[..], position(snapshot.revision))?;
+    writer.set_installing(true);
+    thread::scope(|scope| {
+        writer.switch_to(prepared, || {
+            assert!(!IS_HANDED_OVER.load(Ordering::SeqCst));
+            scope.spawn(|| assert_eq!(store.keys_count(), KEYS as u64));
+            let deadline = Instant::now() + Duration::from_secs(20);
+            while !IS_HANDED_OVER.load(Ordering::SeqCst) {
+                assert!(Instant::now() < deadline, "the reader blocks its thread");
+                thread::sleep(Duration::from_millis(1));
+            }
+            Ok(())
+        })
     })
 }

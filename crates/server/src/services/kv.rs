@@ -129,6 +129,7 @@ async fn long_range(
     let reads = vec![request.clone()];
     if is_small && let Some(bytes) = reads::short_size(&member.store, &reads) {
         let reservation = reads::reserve_short(call, &reads, bytes).await?;
+        member.wait_installed().await?;
         // Read with a size limit again, because the range may have grown during the wait for memory.
         let is_one_key = request.range_end.is_empty();
         let bytes_max = if is_one_key { 0 } else { limits::INLINE_RANGE_BYTES };
@@ -250,6 +251,7 @@ async fn reserve_before(
     member
         .authorize(|view| commands::permit(view, &*member.leases, request, caller.as_ref()))
         .await?;
+    member.wait_installed().await?;
     if let Some(bytes) = reads::short_size(&member.store, &reads) {
         return reads::reserve_short(call, &reads, bytes).await;
     }
@@ -309,6 +311,7 @@ async fn read_only_txn(
         Some(bytes) => reads::reserve_short(call, &reads, bytes).await?,
         None => None,
     };
+    member.wait_installed().await?;
     let reading = member.auth.reading(call.current_caller()?, |view, caller| {
         view.txn(caller, &request, &*member.leases)
     })?;

@@ -82,6 +82,9 @@ impl Session {
         mut room: usize,
     ) -> Result<Vec<Bytes>, Obstacle> {
         let store = &self.call.member.store;
+        if prev_kv && store.is_installing() {
+            return Err(Obstacle::Disk);
+        }
         let events_max = if prev_kv { INLINE_LOOKUPS_MAX } else { limits::INLINE_RANGE_KEYS };
         // Only `send_long` can read previous values that are compacted but still held for this stream.
         let needs_history = prev_kv
@@ -126,6 +129,7 @@ impl Session {
 
     /// Reads the previous values of `batch` and of the next events from disk, then queues the response.
     pub(super) async fn send_cold(&mut self, batch: EventBatch) -> Result<(), Status> {
+        self.call.member.wait_installed().await?;
         let store = self.call.member.store.clone();
         // Hold the previous values, so that a compaction during the read cannot remove them.
         let hold = store.previous_pairs(&batch.events).hold;
