@@ -73,6 +73,7 @@ impl Uploader {
     async fn read_own_history_end(&self, state: &BackupState) -> Result<HistoryEnd> {
         let catalog = Catalog::read(&self.repository, &state.history).await?;
         let planner = Planner::new(&catalog, None);
+        let planner = planner.before_open_gap().unwrap_or(planner);
         let Some(newest_segment) = planner.newest().map(|stored| stored.segment) else {
             return Ok(HistoryEnd::new(&state.history, 0, EndState::Unreadable));
         };

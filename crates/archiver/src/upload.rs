@@ -199,7 +199,10 @@ pub(crate) fn write_delta(
         parent: previous_state.link,
         id: 0,
     };
-    let segment = segment.with_new_id(upload_context.repository.keys().current());
+    let mut segment = segment.with_new_id(upload_context.repository.keys().current());
+    if previous_state.full_bytes == 0 {
+        segment = segment.provisional();
+    }
     let mut writer = upload_context.writer(segment, None);
     write_records(&mut changes.content, &mut writer, upload_context)?;
     match changes.edits {

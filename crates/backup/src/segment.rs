@@ -6,6 +6,8 @@ use crate::key::KeyId;
 
 /// A segment ID consists of 20 random bits, the 16-bit ID of the encryption key, and a checksum of this many
 /// bits. Early releases chose all 64 bits at random, so an ID with an invalid checksum contains no key ID.
+/// A [provisional](Segment::provisional) delta has the inverted checksum, so releases up to 0.8.0 read it as
+/// a segment without a key ID.
 const CHECKSUM_BITS: u32 = 28;
 const CHECKSUM_MASK: u64 = (1 << CHECKSUM_BITS) - 1;
 
@@ -57,9 +59,19 @@ impl Segment {
         Segment { id, ..self }
     }
 
+    /// Marks a delta, which has its new ID, as written before the full backup of its chain was complete. This
+    /// lets a restore tell an upload that never finished from a lost object.
+    pub fn provisional(self) -> Segment {
+        Segment { id: (self.id | CHECKSUM_MASK) ^ self.checksum(), ..self }
+    }
+
+    pub(crate) fn is_provisional(&self) -> bool {
+        self.id == self.provisional().id
+    }
+
     /// Returns the ID of the encryption key, or `None` for a segment from a release that did not record it.
     pub fn key(&self) -> Option<KeyId> {
-        (self.id & CHECKSUM_MASK == self.checksum())
+        (self.id & CHECKSUM_MASK == self.checksum() || self.is_provisional())
             .then_some(KeyId((self.id >> CHECKSUM_BITS) as u16))
     }
 

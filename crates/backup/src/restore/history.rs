@@ -120,7 +120,9 @@ impl History {
         cause: impl Fn(&E) -> Option<&Error>,
         mut restore: impl FnMut(Plan) -> Result<T, E>,
     ) -> Result<Restored<T>, E> {
-        let mut planner = self.planner.clone();
+        let before_gap = self.planner.before_open_gap().filter(|_| target == Target::Newest);
+        let has_open_gap = before_gap.is_some();
+        let mut planner = before_gap.unwrap_or_else(|| self.planner.clone());
         let mut skip_reasons: Vec<String> = Vec::new();
         let mut has_only_key_errors = true;
         loop {
@@ -128,6 +130,12 @@ impl History {
                 Ok((plan, mut warnings)) => {
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
+                    if has_open_gap {
+                        warnings.push(format!(
+                            "the changes after revision {revision} cannot be restored, because the backup \
+                             has a gap there and no complete full backup follows it"
+                        ));
+                    }
                     warnings.extend(skip_reasons.iter().map(|error| {
                         format!("{error}. The restore used other objects in the backup instead")
                     }));

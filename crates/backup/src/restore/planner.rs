@@ -126,13 +126,26 @@ impl Planner {
         Ok(self)
     }
 
+    /// If the backup ends with deltas whose full backup was never completed, returns a planner without them.
+    /// Those deltas were never restorable, so the newest state is the one before their gap.
+    pub fn before_open_gap(&self) -> Option<Planner> {
+        let end = self.chains(LinkRequirement::Records).map(|it| it.end().segment.index).max()?;
+        let mut uploads = self.segments().filter(|it| it.is_finished()).map(|it| it.segment);
+        let orphans = Vec::from_iter(uploads.clone().filter(|it| it.index > end));
+        let parent = orphans.first()?.parent;
+        if uploads.any(|it| it.id == parent) || !orphans.iter().all(Segment::is_provisional) {
+            return None;
+        }
+        self.clone().up_to(end).ok()
+    }
+
     /// Returns the branches that clones of the cluster have written to this history. Normally there are none.
     pub fn branches(&self) -> &[Branch] {
         &self.lineage.branches
     }
 
     /// Returns all segments of the lineage, full backups first, including those with missing chunks.
-    pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> {
+    pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> + Clone {
         self.lineage.full_backups.iter().chain(&self.lineage.deltas)
     }
 

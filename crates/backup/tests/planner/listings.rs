@@ -151,6 +151,27 @@ fn a_chain_after_a_gap_begins_with_its_full_backup() {
 }
 
 #[test]
+fn only_deltas_that_never_had_their_full_backup_are_left_out() {
+    let early = delta(70, 60, 6, 0).with_new_id(KeyId::NONE).provisional();
+    assert_eq!(early.key(), Some(KeyId::NONE));
+    let base = full(60, 50, 5, 6);
+    let segments = [history(), vec![early]].concat();
+    assert_eq!(ids(planner(&segments).before_open_gap().unwrap().plan(None)), [3, 4, 5]);
+
+    let mut listing = Vec::from_iter(segments.iter().map(object));
+    listing.push(ListedObject { name: format!("h/{base}.000000"), ..object(&base) });
+    let half_way = Planner::new(&Catalog::of("h", listing), None);
+    assert_eq!(ids(half_way.before_open_gap().unwrap().plan(None)), [3, 4, 5]);
+
+    let complete = planner(&[history(), vec![base, early]].concat());
+    assert!(complete.before_open_gap().is_none());
+    assert!(complete.without([6]).before_open_gap().is_none(), "hides a damaged full backup");
+    let lost = planner(&[history(), vec![early, delta(80, 70, early.id, 8)]].concat());
+    assert!(lost.before_open_gap().is_none(), "hides a lost full backup");
+    assert!(planner(&without(segments, &[4])).before_open_gap().is_none(), "hides a lost delta");
+}
+
+#[test]
 fn two_uploads_at_once_are_no_branch_but_two_clusters_are() {
     let mut segments = history();
     segments.push(delta(38, 30, 4, 8));

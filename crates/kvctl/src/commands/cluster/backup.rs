@@ -71,7 +71,9 @@ pub(crate) async fn backup(
 fn status_rows(status: &BackupReport, now: i64) -> Vec<(&'static str, String)> {
     let full_backup = match &status.full_backup {
         Some(full) => format!("revision {} of {}", full.revision, time(full.time)),
-        None if status.restorable_since.is_some() => "a new one follows".to_owned(),
+        None if status.restorable_since.is_some() || !status.ranges.is_empty() => {
+            "a new one follows".to_owned()
+        }
         None => "none so far: nothing can be restored before it is uploaded".to_owned(),
     };
     let mut rows = vec![
