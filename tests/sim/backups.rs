@@ -3,8 +3,10 @@
 //! - Whenever a member reports an age, every write that was acknowledged before that time must be restorable.
 //! - After each fault, the age must return to one interval and stay there, even during a full backup.
 //!
-//! The restore's planner decides what is restorable. The general run checks what its plans restore.
+//! Each check restores the newest state into memory, and compares its keys with the client's writes. The
+//! general run also starts a cluster from a restore.
 
+use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -14,11 +16,16 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
-use kvd_backup::{Catalog, ListedObject, Objects, Planner, Repository};
+use kvd_api::pb::mvccpb::KeyValue;
+use kvd_backup::{
+    Choice, Entry, History, ListedObject, Objects, Pages, Replay, Repository, Target,
+};
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
+use prost::Message;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::Cluster;
@@ -105,8 +112,10 @@ struct Run {
     faults: Arc<DestinationFaults>,
     /// The member through which the client writes, or `None` while it is idle.
     writer: Option<usize>,
-    /// The revision of each write, and when it was acknowledged.
-    writes: Vec<(i64, Instant)>,
+    /// Each write, and when it was acknowledged. No key is written twice.
+    writes: Vec<(KeyValue, Instant)>,
+    /// The content of each segment, by ID. Segments never change, so each is downloaded once.
+    downloads: BTreeMap<u64, Vec<Entry>>,
     has_gap: bool,
 }
 
@@ -178,6 +187,7 @@ impl Run {
             faults,
             writer: Some(0),
             writes: Vec::new(),
+            downloads: BTreeMap::new(),
             has_gap: false,
         };
         run.heal().await?;
@@ -234,7 +244,15 @@ impl Run {
         let mut kv = KvClient::new(checks::connect(&self.ways[through]).await?);
         let header = kv.put(requests::put(key, value)).await?.into_inner().header;
         let revision = header.context("a header")?.revision;
-        self.writes.push((revision, Instant::now()));
+        let pair = KeyValue {
+            key: key.to_owned().into(),
+            value: Bytes::copy_from_slice(value),
+            create_revision: revision,
+            mod_revision: revision,
+            version: 1,
+            lease: 0,
+        };
+        self.writes.push((pair, Instant::now()));
         if revision % 4 == 0 {
             kv.compact(CompactionRequest { revision, physical: false }).await?;
         }
@@ -244,15 +262,21 @@ impl Run {
     /// Writes, and checks the age that each member reports. Returns the highest one.
     async fn tick(&mut self) -> Result<Duration> {
         if let Some(through) = self.writer {
-            self.write(through, "key", b"value").await?;
+            self.write(through, &self.writes.len().to_string(), b"value").await?;
         }
         sleep(TICK.mul_f64(self.random.random_range(0.3..1.5))).await;
         let now = Instant::now();
         let ages =
             Option::<Vec<_>>::from_iter(self.cluster.machines.iter().map(|it| it.backup_age()));
         let ages = ages.context("a member does not serve")?;
-        let restorable = self.restorable_revision().await?;
-        if let Some((revision, time)) = self.writes.iter().find(|(it, _)| *it > restorable) {
+        let pairs = self.restore().await?;
+        ensure!(
+            pairs.iter().eq(self.writes.iter().map(|(pair, _)| pair).take(pairs.len())),
+            "a restore differs from the first {} writes",
+            pairs.len()
+        );
+        if let Some((pair, time)) = self.writes.get(pairs.len()) {
+            let revision = pair.mod_revision;
             let loss = now - *time;
             ensure!(
                 ages.iter().all(|age| loss <= *age + TOLERANCE),
@@ -262,14 +286,39 @@ impl Run {
         ages.into_iter().max().context("there are members")
     }
 
-    async fn restorable_revision(&mut self) -> Result<i64> {
-        let histories = self.repository.histories().await?;
-        ensure!(histories.len() <= 1, "one cluster has the histories {histories:?}");
-        let Some(history) = histories.first() else {
-            return Ok(0);
-        };
-        let ranges = Planner::new(&Catalog::read(&self.repository, history).await?, None).ranges();
+    /// Returns the pairs that a restore without options contains, in order of revision.
+    ///
+    /// Errors: it fails, although an earlier one succeeded.
+    async fn restore(&mut self) -> Result<Vec<KeyValue>> {
+        let is_first = self.downloads.is_empty();
+        if is_first && self.repository.histories().await?.is_empty() {
+            return Ok(Vec::new());
+        }
+        let history = History::open(&self.repository, Choice::default()).await?;
+        let ranges = history.planner.ranges();
+        if is_first && ranges.is_empty() {
+            return Ok(Vec::new());
+        }
         self.has_gap |= ranges.len() > 1;
-        Ok(ranges.last().map_or(0, |range| range.last))
+        let plan = history
+            .restore(Target::Newest, &Handle::current(), |it: &kvd_backup::Error| Some(it), Ok)?
+            .output;
+        let mut replay: Replay = Replay::new(&plan);
+        let mut pairs = Vec::new();
+        for stored in plan.segments {
+            let id = stored.segment.id;
+            if let btree_map::Entry::Vacant(slot) = self.downloads.entry(id) {
+                let entries = slot.insert(Vec::new());
+                let mut pages = Pages::new(&self.repository, &history.name, vec![stored]);
+                while let Some(page) = pages.next().await? {
+                    entries.extend(page);
+                }
+            }
+            for (_, record) in self.downloads[&id].iter().filter_map(|it| replay.apply(it.clone()))
+            {
+                pairs.push(KeyValue::decode(record)?);
+            }
+        }
+        Ok(pairs)
     }
 }

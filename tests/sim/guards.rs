@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, WatchOptions, WireError};
-use kvd_tests::wait;
 use kvd_tests::workload::{self, Histories, Workload};
+use kvd_tests::{requests, wait};
 use rand::Rng;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -224,7 +224,10 @@ impl Run {
             );
             Ok(())
         })
-        .await
+        .await?;
+        let answer = client.txn(requests::if_created_at("progress", 0).into()).await;
+        ensure!(answer.is_err(), "a comparison is answered from the stale copy: {answer:?}");
+        Ok(())
     }
 
     async fn command(&self, member: Place, command: Command) -> Result<Standing> {
