@@ -24,7 +24,6 @@
 //! among clients first, and then among each client's connections, so opening more connections gains nothing.
 
 pub mod budget;
-mod ceiling;
 mod client;
 pub mod draining;
 mod flight_time;
@@ -37,6 +36,7 @@ pub mod refusal;
 mod semaphore;
 mod turns;
 pub(crate) mod window;
+mod window_size;
 
 pub use client::ClientId;
 pub use queue::QueueId;

@@ -6,7 +6,7 @@
 //!
 //! Source: Golestani, "A self-clocked fair queueing scheme for broadband applications", 1994.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use super::ClientId;
 
@@ -19,6 +19,12 @@ pub enum QueueId {
     Urgent(ClientId),
     /// Beside all of its client's queues, because it holds a turn for which other lists are waiting.
     ListStep(ClientId),
+}
+
+impl From<ClientId> for QueueId {
+    fn from(id: ClientId) -> QueueId {
+        QueueId::Connection(id)
+    }
 }
 
 /// The ID of a client or a connection, and whether this is the extra queue beside it.
@@ -44,7 +50,7 @@ struct Level<L> {
     serial: u64,
     /// Maps `(due time, serial)` to the ID of a queue.
     schedule: BTreeMap<(u64, u64), Name>,
-    queues: HashMap<Name, L>,
+    queues: BTreeMap<Name, L>,
 }
 
 impl<L: Default> Level<L> {

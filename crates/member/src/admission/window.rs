@@ -2,14 +2,7 @@
 //!
 //! The log is first come, first served. Each member therefore admits only a window of bytes into it, and
 //! keeps the remaining writes in a fair queue. A quiet client waits for at most one window per member,
-//! however much others have sent.
-//!
-//! The window must cover a round trip, or it would limit throughput. It is sized from the latency of the last
-//! proposal that found it nearly empty. The latency of other proposals includes queuing inside the window,
-//! and would make it grow without bound. A window that stays full is drained periodically to get a new
-//! sample. In an overload, even that sample grows, so the window also has a [ceiling](super::ceiling).
-//!
-//! Source: Cardwell et al., "BBR: congestion-based congestion control", 2016 (ProbeRTT).
+//! however much others have sent. A [controller](super::window_size) chooses the window's size.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -26,22 +19,10 @@ use parking_lot::Mutex;
 use tokio::task::coop::unconstrained;
 use tokio::time::{Instant, timeout};
 
-use super::ceiling::{Ceiling, Sample};
 use super::refusal::Overload;
+use super::window_size::{DRAINED, Sample, SizeController, WINDOW_MIN};
 use super::{ClientId, FairSemaphore, Permit, QueueId};
-use crate::limits;
 
-/// The smallest window without a ceiling: the size of one full Raft log entry.
-const WINDOW_MIN: u64 = limits::BATCH_BYTES_MAX as u64;
-/// The target write throughput, 200 MB/s. The limit on the bytes of proposals in flight is this rate
-/// multiplied by a proposal's measured latency.
-const BYTES_PER_MICROSECOND: u128 = 200;
-/// A proposal's latency is used as a round-trip sample only if fewer than this many bytes were in flight
-/// ahead of it.
-const DRAINED: u64 = 32 * 1024;
-/// After this many round trips without a latency sample, queued writes are held back until the proposals in
-/// flight have drained, so that a new sample can be taken.
-const DRAIN_AFTER: u32 = 32;
 /// Bytes added to each proposal's size, to account for its fixed overhead.
 const FIXED_COST: u64 = 256;
 /// A write should be in flight for at most `1 / TIMEOUT_PART` of its timeout.
@@ -80,12 +61,10 @@ pub(crate) struct Write<'a> {
 
 impl WriteWindow {
     pub(crate) fn new() -> Arc<WriteWindow> {
-        let now = Instant::now();
-        let ceiling = Ceiling::new(now);
         Arc::new(WriteWindow {
             semaphore: FairSemaphore::new(WINDOW_MIN),
             queued: std::array::from_fn(|_| AtomicUsize::new(0)),
-            controller: Mutex::new(SizeController { bytes: WINDOW_MIN, ceiling, outdated_at: now }),
+            controller: Mutex::new(SizeController::new(Instant::now())),
             is_cpu_busy: OnceLock::new(),
         })
     }
@@ -200,30 +179,6 @@ impl WritePermit {
             window.semaphore.record_flight(permit.granted_at, now, permit.ahead);
         }
         window.semaphore.resize(size);
-    }
-}
-
-/// Computes the window's size from samples alone.
-struct SizeController {
-    /// The size without the ceiling.
-    bytes: u64,
-    ceiling: Ceiling,
-    /// When the last latency sample expires. After that, queued writes are held back to take a new sample.
-    outdated_at: Instant,
-}
-
-impl SizeController {
-    /// Returns the window's size in bytes after `sample`.
-    fn update(&mut self, sample: &Sample) -> u64 {
-        if sample.ahead < DRAINED {
-            self.outdated_at = sample.now + sample.latency * DRAIN_AFTER;
-            let most = WINDOW_MIN * limits::INFLIGHT_ENTRIES_MAX as u64;
-            let bytes = u64::try_from(sample.latency.as_micros() * BYTES_PER_MICROSECOND);
-            self.bytes = bytes.unwrap_or(most).clamp(WINDOW_MIN, most);
-        } else if sample.has_waiters && self.outdated_at <= sample.now {
-            self.bytes = DRAINED;
-        }
-        self.bytes.min(self.ceiling.update(sample))
     }
 }
 

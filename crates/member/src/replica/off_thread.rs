@@ -49,20 +49,11 @@ pub async fn run_in_task<T: Send + 'static>(
 /// Runs one piece of a long read on a low-priority thread, queued fairly between clients. `bytes` estimates
 /// how much it reads. `read` must not wait for anything but the disk.
 pub async fn run_long_read<T: Send + 'static>(
-    client: ClientId,
+    id: impl Into<QueueId>,
     bytes: u64,
     read: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    run_long_read_in(QueueId::Connection(client), bytes, read).await
-}
-
-/// Like [`run_long_read`], but waits in the queue `id`.
-pub async fn run_long_read_in<T: Send + 'static>(
-    id: QueueId,
-    bytes: u64,
-    read: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    queue(&LONG_READS, &pool::LONG_READS, id, bytes, read).await
+    queue(&LONG_READS, &pool::LONG_READS, id.into(), bytes, read).await
 }
 
 /// Like [`run_long_read`], for decoding, compressing or signing. Its own queue never waits for the disk.

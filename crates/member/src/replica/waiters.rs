@@ -101,17 +101,7 @@ impl Waiters {
         let (sender, receiver) = oneshot::channel();
         let lane = Lane::of_this_thread(&LANE);
         self.shard(id).lock().insert(id, Waiter { requester, sender, lane });
-        (
-            id,
-            PendingResult {
-                id,
-                receiver,
-                done: false,
-                permit: None,
-                deadline: None,
-                waiters: self,
-            },
-        )
+        (id, PendingResult { id, receiver, permit: None, deadline: None, waiters: self })
     }
 
     /// Allocates a unique ID without registering a waiter.
@@ -172,8 +162,6 @@ impl Answers for Waiters {
 pub(crate) struct PendingResult<'a> {
     id: u64,
     receiver: oneshot::Receiver<Result<Reply>>,
-    /// True once the result has arrived, which also removed the waiter from the table.
-    done: bool,
     /// The permit that counts this proposal against the limit on writes in flight.
     permit: Option<WritePermit>,
     /// When the proposal times out. `None` until it is proposed.
@@ -192,9 +180,7 @@ impl PendingResult<'_> {
 
     /// Waits for the result of applying the request. Fails with [`Error::Proposal`] if the proposal was lost.
     pub(crate) async fn result(&mut self) -> Result<Reply> {
-        let result = receive(&mut self.receiver, &mut self.permit).await;
-        self.done = true;
-        result
+        receive(&mut self.receiver, &mut self.permit).await
     }
 }
 
@@ -212,7 +198,8 @@ async fn receive(
 
 impl Drop for PendingResult<'_> {
     fn drop(&mut self) {
-        if self.done {
+        // The arrival of the result has removed the waiter from the table.
+        if self.receiver.is_terminated() {
             return;
         }
         let id = self.id;

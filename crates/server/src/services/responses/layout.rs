@@ -21,7 +21,7 @@ use kvd_api::wire::RangeResponse;
 use kvd_member::admission::budget::Reservation;
 use kvd_member::admission::{ActiveList, QueueId};
 use kvd_member::limits;
-use kvd_member::replica::off_thread::{read_off_thread, run_in_task, run_long_read_in};
+use kvd_member::replica::off_thread::{read_off_thread, run_in_task, run_long_read};
 use kvd_mvcc::{Hold, ListOptions, Listing, LongRange, Store};
 use kvd_state::apply::{self, Deferred};
 use prost::Message;
@@ -288,7 +288,7 @@ impl Layout {
                     let _turn = turn;
                     part.encode(length)
                 };
-                let piece = run_long_read_in(queue(client), length as u64, encode).await;
+                let piece = run_long_read(queue(client), length as u64, encode).await;
                 explain_reclaimed(&history, piece)
             }
         });
@@ -317,7 +317,7 @@ pub(crate) async fn begin_list(
         let (list, _turn) = call.member.requests.lists.begin(call.client(), cost, deadline).await;
         let queue = QueueId::ListStep(call.client());
         let store = call.member.store.clone();
-        let layout = run_long_read_in(queue, cost, move || lay_out(&store)).await?;
+        let layout = run_long_read(queue, cost, move || lay_out(&store)).await?;
         layout.pieces(&call, reservation, Some(Arc::new(list)))
     })
     .await
