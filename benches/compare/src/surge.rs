@@ -3,17 +3,23 @@
 //! A closed loop first measures each server's capacity. An open loop then offers the same rates to all
 //! servers: multiples of each capacity, followed by half of the lowest capacity. Nobody retries. The members
 //! get a CPU limit, because the generator could not outrun them otherwise.
+//!
+//! Meanwhile, one client of each member renews a lease.
 
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, stream};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::lease_client::LeaseClient;
+use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
+use kvd_api::pb::etcdserverpb::{LeaseGrantRequest, LeaseKeepAliveRequest, StatusRequest};
 use kvd_tests::cgroup::Cgroup;
 use kvd_tests::requests;
 use serde::Serialize;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::load;
 use crate::secure::Connection;
@@ -24,6 +30,8 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// The start of a surge is not measured, because the queues are filling and the server is adapting.
 const SETTLING_TIME: Duration = Duration::from_secs(18);
 const RECOVERY_TIME: Duration = Duration::from_secs(9);
+const LEASE_TTL: Duration = Duration::from_secs(10);
+const RENEWAL_RETRY_PAUSE: Duration = Duration::from_millis(500);
 const CONNECTIONS: usize = 30;
 /// A list returns all keys, or 5 MB.
 const KEYS: usize = 5000;
@@ -70,6 +78,10 @@ pub struct Surge {
     /// Time from the end of the surge until the last failed request was due. `None` if the failures
     /// continued into the last second.
     recovery_seconds: Option<f64>,
+    /// The increase of the Raft term.
+    elections: u64,
+    /// Out of one lease per member.
+    lost_leases: usize,
     /// If this is not far below the deadline, the generator was overloaded, and the result is invalid.
     generator_lag_p99_ms: f64,
 }
@@ -128,9 +140,11 @@ impl Operation {
 async fn capacity(clients: &[KvClient<Connection>], request: Operation, at_once: usize) -> f64 {
     let start = Instant::now();
     let counts =
-        join_all(clients.iter().cycle().take(at_once).enumerate().map(async |(number, kv)| {
+        join_all(clients.iter().cycle().take(at_once).enumerate().map(async |(first, kv)| {
             let mut count = 0;
-            while start.elapsed() < 2 * DEADLINE {
+            // Like the surge, this uses all keys in turn.
+            let numbers = (first..).step_by(at_once);
+            for number in numbers.take_while(|_| start.elapsed() < 2 * DEADLINE) {
                 let attempt = request.attempt(kv.clone(), number, Instant::now()).await;
                 count += u32::from(attempt.answered_at.is_some());
             }
@@ -157,6 +171,55 @@ async fn offer(
         }
     }
     attempts.join_all().await
+}
+
+/// Returns the highest Raft term of any member.
+async fn raft_term(cluster: &Cluster, members: usize) -> Result<u64> {
+    let mut term = 0;
+    for number in 0..members {
+        let mut maintenance = MaintenanceClient::new(cluster.connect(number).await?);
+        term = term.max(maintenance.status(StatusRequest {}).await?.get_ref().raft_term);
+    }
+    Ok(term)
+}
+
+/// A lease with a connection of its own.
+struct Lease {
+    client: LeaseClient<Connection>,
+    id: i64,
+}
+
+impl Lease {
+    async fn grant(cluster: &Cluster, member: usize) -> Result<Lease> {
+        let mut client = LeaseClient::new(cluster.connect(member).await?);
+        let request = LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64, id: 0 };
+        let id = client.lease_grant(request).await?.get_ref().id;
+        Ok(Lease { client, id })
+    }
+
+    /// Returns the new TTL, which is 0 if the lease has expired.
+    async fn renew(&mut self) -> Result<i64> {
+        let requests = stream::iter([LeaseKeepAliveRequest { id: self.id }]);
+        let mut replies = self.client.lease_keep_alive(requests.chain(stream::pending())).await?;
+        Ok(replies.get_mut().message().await?.context("the stream ended")?.ttl)
+    }
+
+    /// Renews the lease until `end`, and returns false if it is lost. As in etcd's Go client, a whole TTL
+    /// without a renewal counts as a loss.
+    async fn keep_until(mut self, end: Instant) -> bool {
+        let mut expiry = Instant::now() + LEASE_TTL;
+        while Instant::now() < end {
+            match timeout_at(expiry, self.renew()).await {
+                Ok(Ok(1..)) => {
+                    expiry = Instant::now() + LEASE_TTL;
+                    sleep(LEASE_TTL / 3).await;
+                }
+                Ok(Err(_)) if Instant::now() < expiry => sleep(RENEWAL_RETRY_PAUSE).await,
+                _ => return false,
+            }
+        }
+        true
+    }
 }
 
 impl SurgeOptions {
@@ -241,10 +304,14 @@ impl SurgeOptions {
         length: Duration,
     ) -> Result<Surge> {
         let mut target = self.start_target(kind, start).await?;
+        let first_term = raft_term(&target.cluster, start.members).await?;
+        let grants = (0..start.members).map(|member| Lease::grant(&target.cluster, member));
+        let leases = try_join_all(grants).await?;
         let begin = Instant::now() + SETTLING_TIME;
         let end = begin + length;
         let phases = [(end, rates.surge), (end + RECOVERY_TIME, rates.recovery)];
-        let attempts = offer(&target.clients, request, phases).await;
+        let renewals = join_all(leases.into_iter().map(|it| it.keep_until(end + RECOVERY_TIME)));
+        let (attempts, are_kept) = tokio::join!(offer(&target.clients, request, phases), renewals);
         target.cluster.check_running()?;
         let answers = attempts.iter().filter_map(|attempt| attempt.answered_at);
         let timely = answers.filter(|time| (begin..end).contains(time)).count();
@@ -262,6 +329,8 @@ impl SurgeOptions {
             timely_per_second: timely as f64 / length.as_secs_f64(),
             recovery_seconds: (recovery + Duration::from_secs(1) <= RECOVERY_TIME)
                 .then_some(recovery.as_secs_f64()),
+            elections: raft_term(&target.cluster, start.members).await? - first_term,
+            lost_leases: are_kept.into_iter().filter(|is_kept| !is_kept).count(),
             generator_lag_p99_ms: percentile_ms(&mut lags, 99),
         })
     }
@@ -273,11 +342,12 @@ pub fn markdown(surges: &[Surge]) -> String {
         return String::new();
     }
     let mut text = "\n| request | members | server | capacity op/s | offered op/s | timely op/s \
-        | recovery s | generator lag p99 ms |\n|---|---|---|---|---|---|---|---|\n"
+        | recovery s | elections | lost leases | generator lag p99 ms |\n\
+        |---|---|---|---|---|---|---|---|---|---|\n"
         .to_owned();
     for surge in surges {
         text.push_str(&format!(
-            "| {:?} | {} | {} | {:.1} | {:.1} | {:.1} | {} | {:.0} |\n",
+            "| {:?} | {} | {} | {:.1} | {:.1} | {:.1} | {} | {} | {} | {:.0} |\n",
             surge.request,
             surge.members,
             surge.server,
@@ -285,6 +355,8 @@ pub fn markdown(surges: &[Surge]) -> String {
             surge.offered_per_second,
             surge.timely_per_second,
             surge.recovery_seconds.map_or("not recovered".to_owned(), |it| format!("{it:.1}")),
+            surge.elections,
+            surge.lost_leases,
             surge.generator_lag_p99_ms,
         ));
     }
