@@ -1,10 +1,12 @@
 //! Reads a stream of the JSON gateway as the simplest clients do: each chunk or frame is parsed on its own.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::member::Member;
 use crate::wait::DEADLINE;
@@ -65,10 +67,26 @@ impl JsonStream {
     pub async fn next(&mut self) -> Result<Vec<u8>> {
         let mut bytes = vec![0; timeout(DEADLINE, self.read_length()).await??];
         timeout(DEADLINE, self.socket.read_exact(&mut bytes)).await??;
+        self.read_end().await?;
+        Ok(bytes)
+    }
+
+    /// Like [`Self::next`], at a steady rate.
+    pub async fn next_slowly(&mut self, bytes_per_second: usize) -> Result<Vec<u8>> {
+        let mut bytes = vec![0; timeout(DEADLINE, self.read_length()).await??];
+        for part in bytes.chunks_mut(bytes_per_second / 10) {
+            timeout(DEADLINE, self.socket.read_exact(part)).await??;
+            sleep(Duration::from_millis(100)).await;
+        }
+        self.read_end().await?;
+        Ok(bytes)
+    }
+
+    async fn read_end(&mut self) -> Result<()> {
         if self.protocol == Protocol::Http {
             ensure!(self.socket.read_u16().await?.to_be_bytes() == *b"\r\n");
         }
-        Ok(bytes)
+        Ok(())
     }
 
     async fn read_length(&mut self) -> Result<usize> {

@@ -2,6 +2,7 @@
 //! little memory and block no other watcher.
 
 use anyhow::{Context, Result, ensure};
+use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
@@ -30,6 +31,8 @@ const STALLED: usize = 6;
 const WINDOW: u32 = 65_535;
 /// Memory that all watchers of a test may add. It does not allow 4 MiB for each of them.
 const GROWTH_MAX: u64 = 100 << 20;
+/// The `--memory-limit` of a member with many paused JSON clients.
+const MEMORY_LIMIT: u64 = 192 << 20;
 
 fn key(number: usize) -> String {
     format!("big/{number:08000}")
@@ -219,28 +222,48 @@ async fn a_watcher_that_stops_reading_leaves_little_in_its_socket() -> Result<()
     Ok(())
 }
 
+/// Opens a JSON watch on the key `k`.
+async fn watch_json(member: &Member, protocol: Protocol) -> Result<JsonStream> {
+    let create = r#"{"create_request":{"key":"aw=="}}"#;
+    let mut watcher = JsonStream::open(member, protocol, "/v3/watch", create).await?;
+    ensure!(watcher.message().await?["result"]["created"] == true);
+    Ok(watcher)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn paused_json_watchers_are_disconnected_so_that_a_reader_gets_its_events() -> Result<()> {
-    const LIMIT: u64 = 192 << 20;
-    for protocol in [Protocol::Http, Protocol::WebSocket] {
-        let cluster = Cluster::start(1, &[&format!("--memory-limit={LIMIT}")]).await?;
-        let member = &cluster.members[0];
-        // The key is `k` in Base64.
-        let create = r#"{"create_request":{"key":"aw=="}}"#;
-        let mut watchers = Vec::new();
-        for _ in 0..60 {
-            let mut watcher = JsonStream::open(member, protocol, "/v3/watch", create).await?;
-            ensure!(watcher.message().await?["result"]["created"] == true);
-            watchers.push(watcher);
-        }
-        let mut reader = watchers.pop().context("a watcher")?;
-        member.put("k", vec![0; 1_400_000]).await?;
-        reader.expect_events(1).await?;
-        member.wait_log("closed a slow client's stream", DEADLINE).await?;
-        member.put("k", vec![1; 1_400_000]).await?;
-        reader.expect_events(1).await?;
-        let peak = member.peak_memory()?;
-        ensure!(peak < LIMIT + LIMIT / 10, "{protocol:?} took {} MiB", peak >> 20);
+    try_join_all([Protocol::Http, Protocol::WebSocket].map(read_beside_paused_watchers)).await?;
+    Ok(())
+}
+
+async fn read_beside_paused_watchers(protocol: Protocol) -> Result<()> {
+    let cluster = Cluster::start(1, &[&format!("--memory-limit={MEMORY_LIMIT}")]).await?;
+    let member = &cluster.members[0];
+    let mut watchers = Vec::new();
+    for _ in 0..60 {
+        watchers.push(watch_json(member, protocol).await?);
     }
+    let mut reader = watchers.pop().context("a watcher")?;
+    member.put("k", vec![0; 1_400_000]).await?;
+    reader.expect_events(1).await?;
+    member.wait_log("closed a slow client's stream", DEADLINE).await?;
+    member.put("k", vec![1; 1_400_000]).await?;
+    reader.expect_events(1).await?;
+    let peak = member.peak_memory()?;
+    ensure!(peak < MEMORY_LIMIT + MEMORY_LIMIT / 10, "{protocol:?} took {} MiB", peak >> 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_json_watcher_keeps_its_connection_while_memory_is_short() -> Result<()> {
+    // The member is always above this limit.
+    let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
+    let member = &cluster.members[0];
+    let mut watchers =
+        [watch_json(member, Protocol::Http).await?, watch_json(member, Protocol::WebSocket).await?];
+    member.put("k", vec![0; 300_000]).await?;
+    // At this rate, the member's socket accepts nothing for about 6 seconds.
+    let messages = try_join_all(watchers.iter_mut().map(|it| it.next_slowly(30_000))).await?;
+    ensure!(messages.iter().all(|message| message.len() > 400_000));
     Ok(())
 }
