@@ -23,6 +23,8 @@ const WAITS_MAX = 10;
 const NAMED_MAX = 3;
 /** Begins the names under which the tab stores its unfinished undos. */
 const STORAGE_PREFIX = 'kvd.undo.';
+/** Stands for the endpoints in a command if kvctl cannot use the page's address. */
+const UNKNOWN_ENDPOINTS = 'CLIENT_URLS';
 
 /**
  * A step gives `key`, which is in Base64, its value at the revision `from`, or deletes it if that is null. It
@@ -225,8 +227,9 @@ function isResultOf(step, pair) {
 
 function showStopped(notice, id, text, command, actions) {
   const certificates = location.protocol === 'https:' ? ' with your TLS flags' : '';
+  const replacing = command.includes(`=${UNKNOWN_ENDPOINTS}`) ? `replace ${UNKNOWN_ENDPOINTS} with this cluster's endpoints, and ` : '';
   const advice = command
-    ? [h('p', {}, `To finish it, run this${certificates}:`), h('pre', { class: 'mono block' }, `${command}\n`)]
+    ? [h('p', {}, `To finish it, ${replacing}run this${certificates}:`), h('pre', { class: 'mono block' }, `${command}\n`)]
     : h('p', {}, 'To finish it, compare the keys again.');
   notice.show('error', [text, advice], actions, () => withStorage((storage) => storage.removeItem(id)));
 }
@@ -272,7 +275,9 @@ function rangeCommand({ key, end }, target) {
 /** Returns a `kvctl revert` command for this cluster and user. */
 function revertCommand(prefixes, target) {
   const words = prefixes.filter((prefix) => prefix.length).map(shellWord);
-  const flags = [target, '--show-values=false', `--endpoints=${shellWord(location.origin)}`];
+  // An endpoint cannot have a path, and a proxy's root may lead to another cluster.
+  const endpoint = new URL('../', location.href).pathname === '/' ? location.origin : UNKNOWN_ENDPOINTS;
+  const flags = [target, '--show-values=false', `--endpoints=${shellWord(endpoint)}`];
   if (session.user) flags.push(`--user=${shellWord(session.user)}`);
   const looksLikeFlag = prefixes.some((prefix) => escape(prefix).startsWith('-'));
   return ['kvctl revert', ...(looksLikeFlag ? [...flags, '--', ...words] : [...words, ...flags])].join(' ');

@@ -167,6 +167,29 @@ async fn a_tenant_without_a_prefix_can_finish_an_undo() -> Result<()> {
     no_complaints(browser)
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn a_page_below_a_path_does_not_name_the_root_of_its_proxy() -> Result<()> {
+    let turn = turn().await?;
+    let browser = &turn.browser;
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell.run("kvctl put one 1")?;
+    let url = shell.0.members[0].client_url();
+    browser.open(&format!("{url}/ui/#/keys?k=one"))?;
+    browser.click(".detail button", "Delete…")?;
+    // The page keeps sending its calls to the address from which it was loaded.
+    browser.run("history.replaceState(null, '', '/test/ui/' + location.hash);")?;
+    browser.click("dialog button", "Delete")?;
+    browser.run(LOSE_ANSWER)?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until_shown("replace CLIENT_URLS").await?;
+    let command = finishing_command(browser).await?;
+    ensure!(!command.contains(&url), "{command}");
+    let command = command.replace("CLIENT_URLS", &url);
+    shell.expect(&format!("kvctl del one; {command}"), 0, "reverted 1 key")?;
+    Ok(())
+}
+
 async fn finishing_command(browser: &Browser) -> Result<String> {
     let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
     Ok(format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?))
