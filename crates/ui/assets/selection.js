@@ -1,9 +1,9 @@
 // Selects keys and folders in a list, and deletes several at once.
 
 import * as api from './api.js';
-import { escape, prefixRange, toBase64 } from './bytes.js';
+import { escape } from './bytes.js';
 import { button, confirm, count, h, plural, toast } from './dom.js';
-import { offerUndo } from './undo.js';
+import { offerUndo, rangeOf } from './undo.js';
 
 /** Number of entries in a transaction. Members accept 128. */
 const AT_ONCE = 100;
@@ -47,11 +47,6 @@ export function selectionView(list, remove) {
       item?.querySelector('input[type=checkbox]')?.click();
     },
   };
-}
-
-/** Returns the range of an entry, as requests name it. */
-function rangeOf({ name, isFolder }) {
-  return isFolder ? { key: toBase64(name), range_end: toBase64(prefixRange(name).end) } : { key: toBase64(name) };
 }
 
 /** Runs `work` with some of the ranges at a time. */

@@ -34,6 +34,11 @@ const UNKNOWN_ENDPOINTS = 'CLIENT_URLS';
  * @typedef {{ revision: string, entries: Entry[], keys: number }} Deletion
  */
 
+/** Returns the range of an entry, as requests name it. */
+export function rangeOf({ name, isFolder }) {
+  return isFolder ? { key: toBase64(name), range_end: toBase64(prefixRange(name).end) } : { key: toBase64(name) };
+}
+
 /** Returns the keys in a range at a revision, with the revision of their last change and their lease. */
 export async function keysAt(range, revision, signal) {
   const keys = new Map();
@@ -75,12 +80,32 @@ export function offerUndo(text, deletions) {
   };
   const undo = new Undo(notice, {
     plan,
+    check: () => checkDeletions(deletions),
     total: deletions.reduce((sum, { keys }) => sum + keys, 0),
     command: deletions.toReversed().flatMap(deletionCommands).join('\n'),
     skipsExisting: true,
     summary: (keys) => `${keys} restored.${leased ? ` Skipped ${plural(leased, 'key')} with a lease.` : ''}`,
   });
   notice.show('good', text, [button('Undo', () => undo.run())]);
+}
+
+/**
+ * Throws unless the cluster's history contains `deletions`. Their notice can outlive a restore, or the forwarding of
+ * a port, and cluster IDs need not differ.
+ * @param {Deletion[]} deletions
+ */
+async function checkDeletions(deletions) {
+  for (const { revision, entries, keys } of deletions) {
+    if ((await countAt(entries, BigInt(revision) - 1n)) < keys || (await countAt(entries, revision)) > 0) {
+      throw new api.ApiError(409, null, `Revision ${revision} did not delete these keys here: check that this address still leads to the same cluster.`);
+    }
+  }
+}
+
+async function countAt(entries, revision) {
+  const success = entries.map((entry) => ({ request_range: { ...rangeOf(entry), revision: String(revision), count_only: true } }));
+  const { responses } = await api.call('kv/txn', { success });
+  return responses.reduce((sum, { response_range: range }) => sum + Number(range.count ?? 0), 0);
 }
 
 /**
@@ -133,6 +158,10 @@ class Undo {
     addEventListener('beforeunload', askBeforeLeaving);
     try {
       this.showProgress();
+      await this.task.check?.().catch((error) => {
+        // After a compaction, the page may hold the last copy of the remaining values.
+        if (!error.compacted) throw error;
+      });
       if (!this.steps) {
         this.steps = await this.task.plan();
         this.total = this.steps.length;

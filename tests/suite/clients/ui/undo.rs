@@ -190,6 +190,27 @@ async fn a_page_below_a_path_does_not_name_the_root_of_its_proxy() -> Result<()>
     Ok(())
 }
 
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn the_button_writes_nothing_to_another_cluster_at_the_same_address() -> Result<()> {
+    let turn = turn().await?;
+    let browser = &turn.browser;
+    let mut shell = Shell(Cluster::start(1, &[]).await?);
+    shell.run("kvctl put one 1")?;
+    browser.open(&format!("{}/ui/#/keys?k=one", shell.0.members[0].client_url()))?;
+    browser.click(".detail button", "Delete…")?;
+    browser.click("dialog button", "Delete")?;
+    browser.until_shown("deleted at revision 3").await?;
+    shell.0.members[0].kill()?;
+    std::fs::remove_dir_all(shell.0.members[0].data_dir())?;
+    shell.0.restart(0).await?;
+    shell.run("kvctl put one retired; kvctl put other 1; kvctl del one")?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until_shown("Revision 3 did not delete these keys here").await?;
+    shell.expect("kvctl get one --fail-if-missing", 7, "")?;
+    Ok(())
+}
+
 async fn finishing_command(browser: &Browser) -> Result<String> {
     let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
     Ok(format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?))
