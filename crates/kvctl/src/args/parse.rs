@@ -48,6 +48,9 @@ pub(crate) fn parse(
         return Ok(ParsedCommandLine::Help(help::help_text(&[&root])));
     };
     surplus::refuse_extra_args(&command)?;
+    if let Command::Revert(revert) = &command {
+        surplus::check_revert_args(revert, words)?;
+    }
     match command {
         Command::Help(topic) => {
             Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, &topic.words))))

@@ -14,7 +14,7 @@ use super::cluster::{
 };
 use super::kv::{DelArgs, GetArgs, LeaseCommand, PutArgs, TxnLineOp, WatchArgs};
 use super::tools::CheckCommand;
-use super::{Command, LimitCommand, QuotaCommand, RoleCommand};
+use super::{Command, LimitCommand, QuotaCommand, RevertArgs, RoleCommand};
 use crate::failure::{Failure, Outcome};
 
 const SPECIFY_CLIENT_ADVICE: &str = "specify the client with --user or --address";
@@ -85,6 +85,21 @@ pub(super) fn refuse_extra_args(command: &Command) -> Outcome {
         }
         _ => Ok(()),
     }
+}
+
+/// Fails if `revert` would take the `false` of `--yes false` for one more prefix, and turn the switch on.
+/// `line` is the whole command line.
+pub(super) fn check_revert_args(args: &RevertArgs, line: &[OsString]) -> Outcome {
+    let has_false_prefix = args.words.len() > 1 && args.words.iter().any(|word| word == "false");
+    for pair in line.windows(2).take_while(|pair| pair[0] != "--") {
+        let flag = pair[0].to_string_lossy();
+        if has_false_prefix && pair[1] == "false" && flag.starts_with('-') && !flag.contains('=') {
+            return Err(Failure::bad_args(format!(
+                "unexpected argument \"false\": write {flag}=false, or put the prefixes first"
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Fails if a `put` or `get` line in the input of `kvctl txn` has too many arguments.

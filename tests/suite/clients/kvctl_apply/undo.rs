@@ -116,6 +116,18 @@ async fn the_undo_names_its_cluster_and_its_alternative_but_no_secret() -> Resul
     Ok(())
 }
 
+#[tokio::test]
+async fn the_value_of_a_switch_is_not_taken_for_a_prefix() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell.run("kvctl put false hush")?;
+    for flag in ["--yes", "--show-values"] {
+        let revert = format!("kvctl revert fa --undo=2 {flag} false");
+        shell.expect(&revert, 128, &format!("write {flag}=false"))?;
+    }
+    shell.expect("kvctl revert other false --undo=2 --yes", 0, "reverted 1 key")?;
+    Ok(())
+}
+
 test_on_kvd_and_etcd!(a_tenant_with_two_prefixes_can_undo_or_is_told_that_it_cannot);
 async fn a_tenant_with_two_prefixes_can_undo_or_is_told_that_it_cannot(
     program: Option<&Path>,
