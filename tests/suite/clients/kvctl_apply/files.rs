@@ -34,6 +34,17 @@ async fn the_advised_import_writes_the_keys_that_apply_would() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_import_names_the_key_that_is_too_large() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    // The server refuses the first size, and kvctl the second.
+    for size in ["1700K", "3M"] {
+        let script = format!("mkdir -p config; truncate -s {size} config/big; kvctl import config");
+        shell.expect(&script, 1, "The key big has a value of")?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_plan_warns_of_likely_mistakes_without_values() -> Result<()> {
     let shell = Shell(Cluster::start(1, &[]).await?);
     let plan = shell.run(

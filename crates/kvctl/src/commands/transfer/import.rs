@@ -10,7 +10,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use kvd_base::amounts::counted;
+use kvd_base::amounts::{counted, size};
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
@@ -18,9 +18,10 @@ use tokio::task::JoinSet;
 use super::directory::Directory;
 use super::input_limits::{InputLimits, check_first_line};
 use super::records::{Record, RecordReader, invalid_line_failure};
+use super::txn_limits::is_too_large;
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
-use crate::commands::output::{confirm, excerpt, print_key_summary};
+use crate::commands::output::{confirm, excerpt, key_excerpt, print_key_summary};
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -69,7 +70,7 @@ impl ImportCounts {
     }
 }
 
-type InFlightWrites = JoinSet<kvd_client::Result<WriteOutcome>>;
+type InFlightWrites = JoinSet<Result<WriteOutcome, Failure>>;
 
 pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Streams<'_>) -> Outcome {
     let input = Input::open(args, InputLimits::new(globals))?;
@@ -279,13 +280,23 @@ async fn ensure_lease_exists(client: &Client, pair: &Record) -> Outcome {
 }
 
 /// Writes a pair if its key does not exist.
-async fn write_if_absent(client: Client, pair: Record) -> kvd_client::Result<WriteOutcome> {
+async fn write_if_absent(client: Client, pair: Record) -> Result<WriteOutcome, Failure> {
     let put = Op::put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease));
     let txn = Txn::new()
         .when([Compare::create_revision(&pair.key).equal(0)])
         .and_then([put])
         .or_else([Op::get(&pair.key, GetOptions::new())]);
-    let response = client.txn(txn).await?;
+    let response = match client.txn(txn).await {
+        Err(error) if is_too_large(&error) => {
+            return Err(Failure::from(error).append_details(&format!(
+                "The key {} has a value of {}: leave it out, or raise --max-request-bytes on every member \
+                 and for kvctl.\n",
+                key_excerpt(&pair.key),
+                size(pair.value.len() as u64)
+            )));
+        }
+        response => response?,
+    };
     if response.succeeded {
         return Ok(WriteOutcome::New(pair.has_dropped_lease.then_some(pair.key)));
     }
