@@ -18,6 +18,7 @@ use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa;
 use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
+use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use x509_parser::public_key::RSAPublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
@@ -272,8 +273,14 @@ fn unsupported() -> Error {
 
 /// Returns the content of the first PEM block that holds a key.
 fn decode_pem(file: &KeyFile) -> Result<Vec<u8>> {
-    kvd_tls::pem::first_key_or_certificate(&file.content)
-        .map_err(|error| file.refused(format_args!("no key in PEM form ({error})")))
+    kvd_tls::pem::first_key_or_certificate(&file.content).or_else(|error| {
+        // Unlike etcd, 0.8.0 accepted a damaged BEGIN or END line, and an upgraded member must start.
+        Pem::iter_from_buffer(&file.content)
+            .map_while(Result::ok)
+            .find(|block| block.label != "EC PARAMETERS")
+            .map(|block| block.contents)
+            .ok_or_else(|| file.refused(format_args!("no key in PEM form ({error})")))
+    })
 }
 
 /// Extracts the public key from a PEM file that contains a SubjectPublicKeyInfo, a certificate or a PKCS#1
@@ -291,4 +298,22 @@ fn public_key(file: &KeyFile) -> Result<Vec<u8>> {
         return Ok(der);
     }
     Err(file.refused("no usable public key"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_may_have_headers_or_a_damaged_boundary() {
+        for text in [
+            "\u{feff}-----BEGIN PRIVATE KEY-----\nfriendlyName: key\n\nMAA=\n-----END PRIVATE KEY-----",
+            "-----BEGIN PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY----",
+            "-----BEGIN PRIVATE KEY------\nMAA=\n-----END PRIVATE KEY-----",
+            "-----BEGIN EC PRIVATE KEY-----\nMAA=\n-----END PRIVATE KEY-----",
+        ] {
+            let file = KeyFile { path: PathBuf::new(), content: text.into() };
+            assert_eq!(decode_pem(&file).ok(), Some(vec![0x30, 0]), "{text}");
+        }
+    }
 }
