@@ -33,6 +33,7 @@ const WINDOW: u32 = 65_535;
 const GROWTH_MAX: u64 = 100 << 20;
 /// The `--memory-limit` of a member with many paused JSON clients.
 const MEMORY_LIMIT: u64 = 192 << 20;
+const LEADER_VALUE_BYTES: usize = 1_400_000;
 
 fn key(number: usize) -> String {
     format!("big/{number:08000}")
@@ -265,5 +266,42 @@ async fn a_slow_json_watcher_keeps_its_connection_while_memory_is_short() -> Res
     // At this rate, the member's socket accepts nothing for about 6 seconds.
     let messages = try_join_all(watchers.iter_mut().map(|it| it.next_slowly(30_000))).await?;
     ensure!(messages.iter().all(|message| message.len() > 400_000));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn paused_observers_stay_within_the_memory_limit() -> Result<()> {
+    // The large value reaches the observers as their first response, or as a later one.
+    try_join_all([LEADER_VALUE_BYTES, 1].map(observe_beside_paused_observers)).await?;
+    Ok(())
+}
+
+async fn observe_beside_paused_observers(first_value_bytes: usize) -> Result<()> {
+    let cluster = Cluster::start(1, &[&format!("--memory-limit={MEMORY_LIMIT}")]).await?;
+    let member = &cluster.members[0];
+    member.put("e/1", vec![0; first_value_bytes]).await?;
+    // The name is `e` in Base64.
+    let request = r#"{"name":"ZQ=="}"#;
+    let mut observers = Vec::new();
+    for _ in 0..100 {
+        let path = "/v3/election/observe";
+        observers.push(JsonStream::open(member, Protocol::WebSocket, path, request).await?);
+    }
+    if first_value_bytes < LEADER_VALUE_BYTES {
+        for observer in &mut observers {
+            observer.message().await?;
+        }
+        member.put("e/1", vec![0; LEADER_VALUE_BYTES]).await?;
+    }
+    let mut reader = observers.pop().context("an observer")?;
+    let (message, log) = tokio::join!(reader.next(), async move {
+        let log = member.wait_log("closed a slow client's stream", DEADLINE).await;
+        drop(observers);
+        log
+    });
+    log?;
+    ensure!(message?.len() > LEADER_VALUE_BYTES);
+    let peak = member.peak_memory()?;
+    ensure!(peak < MEMORY_LIMIT + MEMORY_LIMIT / 10, "the observers took {} MiB", peak >> 20);
     Ok(())
 }

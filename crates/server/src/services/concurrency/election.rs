@@ -15,6 +15,8 @@ use kvd_api::pb::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };
+use kvd_member::admission::budget::Reservation;
+use kvd_member::limits::SHORT_RESPONSE_BYTES;
 use kvd_mvcc::{Delivery, Event, WatchOptions, WatchStream};
 use kvd_state::auth::Held;
 use prost::Message;
@@ -25,6 +27,7 @@ use super::queue::{self, QueuedKey};
 use super::waiter::Waiter;
 use crate::services::call::Call;
 use crate::services::leader_check::{self, LeaderCheck, Replies};
+use crate::services::responses::long::Payload;
 
 /// Joins the election's queue, and waits until the caller's key is the oldest.
 pub(crate) async fn campaign(
@@ -86,19 +89,26 @@ struct Observation {
     name: Bytes,
     /// The watch on the leader's key. `None` until the leader is known.
     following: Option<WatchStream>,
+    /// Responses that have not been sent. Those from events share their values with all other watchers.
     ready: VecDeque<LeaderResponse>,
+    /// The memory for the next response, if it is already reserved.
+    reservation: Option<Reservation>,
 }
 
 impl Observation {
     /// Waits for the next response. An error ends the stream.
-    async fn next(&mut self) -> Result<LeaderResponse, Status> {
+    async fn next(&mut self) -> Result<Payload<LeaderResponse>, Status> {
         loop {
             if let Some(response) = self.ready.pop_front() {
                 // Check the permission for each response, because the internal watch does not.
                 let (prefix, end) = queue::bounds(&self.name);
                 self.held.check(&self.caller.member().auth, &prefix, &end)?;
                 self.caller.check_login().await?;
-                return Ok(response);
+                let length = response.encoded_len();
+                if length > SHORT_RESPONSE_BYTES && self.reservation.is_none() {
+                    self.reservation = self.caller.reserve_event(length).await;
+                }
+                return Ok(Payload::Whole(response, self.reservation.take()));
             }
             let Some(watches) = &self.following else {
                 self.find_leader().await?;
@@ -114,10 +124,10 @@ impl Observation {
 
     /// Reads the leader or waits for one, and starts to watch its key.
     async fn find_leader(&mut self) -> Result<(), Status> {
-        let (header, mut pairs) = self.caller.range(queue::oldest(&self.name)).await?;
-        let (revision, kv) = match pairs.pop() {
-            Some(kv) => (header.revision, kv),
-            None => match self.first_candidate(header.revision).await? {
+        let (revision, leader) = self.read_leader().await?;
+        let (revision, kv) = match leader {
+            Some(kv) => (revision, kv),
+            None => match self.first_candidate(revision).await? {
                 Some(kv) => (kv.mod_revision, kv),
                 None => return Ok(()),
             },
@@ -125,6 +135,23 @@ impl Observation {
         self.following = Some(watch(&self.caller, kv.key.clone(), Bytes::new(), revision + 1)?);
         self.tell(revision, kv);
         Ok(())
+    }
+
+    /// Returns the current revision and the leader, if there is one. Reserves memory for a large value.
+    async fn read_leader(&mut self) -> Result<(i64, Option<KeyValue>), Status> {
+        let (header, mut pairs) = self.caller.range(queue::oldest(&self.name)).await?;
+        let length = pairs.first().map_or(0, KeyValue::encoded_len);
+        if length <= SHORT_RESPONSE_BYTES {
+            return Ok((header.revision, pairs.pop()));
+        }
+        // Each observer reads its own copy, so it must not keep the value while it waits for memory.
+        drop(pairs);
+        let reservation = self.caller.reserve_event(length).await;
+        let (header, mut pairs) = self.caller.range(queue::oldest(&self.name)).await?;
+        if !pairs.is_empty() {
+            self.reservation = reservation;
+        }
+        Ok((header.revision, pairs.pop()))
     }
 
     /// Waits for the first candidate after `revision`.
@@ -201,7 +228,7 @@ fn pair(event: &Event) -> Result<KeyValue, Status> {
 pub(crate) async fn observe(
     call: Call,
     request: LeaderRequest,
-) -> Result<Replies<LeaderResponse>, Status> {
+) -> Result<Replies<Payload<LeaderResponse>>, Status> {
     let leader = LeaderCheck::wanted(&call);
     let (prefix, end) = queue::bounds(&request.name);
     call.member.authorize(|view| view.read(call.caller.as_ref(), &prefix, &end)).await?;
@@ -211,6 +238,7 @@ pub(crate) async fn observe(
         name: request.name,
         following: None,
         ready: VecDeque::new(),
+        reservation: None,
     };
     let responses = stream::unfold(Some(observation), |observation| async move {
         let mut observation = observation?;

@@ -18,6 +18,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_member::admission::WhenLate;
+use kvd_member::admission::budget::Reservation;
 use kvd_member::replica::context::MemberContext;
 use kvd_state::auth::simple::SentToken;
 use kvd_state::auth::{Credentials, ROOT_USER, Rule};
@@ -25,6 +26,7 @@ use tonic::{Code, Status};
 
 use crate::error::Result;
 use crate::services::call::Call;
+use crate::services::responses::joined::reserve_whole;
 use crate::services::{kv, lease};
 
 /// TTL in seconds of a lease that the server grants if the caller has none. Source: etcd
@@ -64,6 +66,11 @@ impl OnBehalf {
 
     pub(crate) fn member(&self) -> &Arc<MemberContext> {
         &self.call.member
+    }
+
+    /// Waits for memory to send the caller an event of `length` bytes. Returns `None` if it may never fit.
+    pub(crate) async fn reserve_event(&self, length: usize) -> Option<Reservation> {
+        reserve_whole(&self.call, self.call.client(), length as u64).await
     }
 
     /// Makes a call as if the client had sent it, on the same connection and with the same token. Identifies

@@ -80,7 +80,11 @@ where
 }
 
 /// Returns `None` if the member has no memory to join a response of this length.
-async fn reserve_whole(call: &Call, client: ClientId, length: u64) -> Option<Reservation> {
+pub(crate) async fn reserve_whole(
+    call: &Call,
+    client: ClientId,
+    length: u64,
+) -> Option<Reservation> {
     let budget = &call.member.budget;
     let memory = memory_for(call, length);
     if memory <= OVERDRAWN_RESERVATION_MAX {
