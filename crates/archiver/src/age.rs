@@ -22,7 +22,7 @@ fn seconds_since(since: Instant) -> i64 {
 }
 
 /// Returns 0 for a time in the future.
-pub(crate) fn seconds_since_unix(time: i64) -> i64 {
+fn seconds_since_unix(time: i64) -> i64 {
     unix_seconds().saturating_sub(time).max(0)
 }
 
@@ -48,7 +48,7 @@ impl Backup {
         };
         // Revision timestamps alone are not enough: lease and user changes have no revision, and a clock may
         // have been wrong. So also use the wait that this member has measured.
-        let pending_seconds = self.status.pending_since().map_or(0, seconds_since);
+        let pending_seconds = self.status.pending_since(state).map_or(0, seconds_since);
         pending_seconds.max(written_at.map_or(0, seconds_since_unix))
     }
 

@@ -8,7 +8,6 @@ use kvd_base::clock::unix_seconds;
 use kvd_state::apply;
 use tokio::time::Instant;
 
-use crate::age::seconds_since_unix;
 use crate::uploader::Uploader;
 use crate::verification::{self, Scope};
 
@@ -60,6 +59,7 @@ impl Uploader {
     /// Runs this member's part of the backup. Never returns.
     pub(crate) async fn run(&self) {
         tokio::join!(
+            self.track_pending_changes(),
             self.upload_deltas(),
             self.run_backup_jobs(),
             self.monitor(),
@@ -71,6 +71,19 @@ impl Uploader {
     /// Returns how long the backup's tasks sleep between checks for work.
     pub(crate) fn poll_interval(&self) -> Duration {
         (self.settings.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX)
+    }
+
+    /// Records when changes appear, for the backup's age. It runs beside the uploads, because an upload
+    /// lacks the changes that are made during it.
+    async fn track_pending_changes(&self) {
+        loop {
+            tokio::time::sleep(self.poll_interval()).await;
+            let Ok(state) = self.state() else { continue };
+            let has_changed = self.has_started_history(&state)
+                && self.member.store.has_changed(state.revision, state.index);
+            let pending_index = has_changed.then_some(self.member.raft.applied_index().0);
+            self.backup.status.record_pending_changes(&state, pending_index);
+        }
     }
 
     /// Uploads the changes every interval, when it is this member's turn.
@@ -88,15 +101,7 @@ impl Uploader {
             // Let compactions proceed without waiting for uploads if there is no full backup and deltas fail
             // too, as in a read-only destination. Nothing could be restored from such a backup anyway.
             store.set_backup_paused(state.full_bytes == 0 && self.backup.status.is_stuck(&state));
-            let has_changed = store.has_changed(state.revision, state.index);
-            // A revision from the same second as the last uploaded one has no time of its own.
-            let next_dated = store.times_after(state.revision).next().map(|(revision, _)| revision);
-            let is_undated =
-                store.current_revision() > state.revision && next_dated != Some(state.revision + 1);
-            let seconds = if is_undated { seconds_since_unix(state.seconds) } else { 0 };
-            let remainder_age = Duration::from_secs(seconds.unsigned_abs());
-            self.backup.status.record_pending_changes(has_changed, state.index, remainder_age);
-            if !has_changed {
+            if !store.has_changed(state.revision, state.index) {
                 current_wait = None;
                 continue;
             }

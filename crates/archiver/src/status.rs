@@ -16,6 +16,8 @@ use crate::mismatch::SettingsMismatch;
 
 /// The interval between warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The most entries in [`Status::pending_changes`]. Beyond that, the two oldest are merged.
+const SIGHTINGS_MAX: usize = 1024;
 
 /// Identifies the period from one full backup to the next. An audit's result is valid only within its epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,9 +118,8 @@ pub(crate) struct Status {
     /// When this member last had every acknowledged write. `None` until it first catches up.
     pub(crate) last_contact: Mutex<Option<Instant>>,
     failure: Mutex<Option<Failure>>,
-    /// The log index that the backup has reached, and when this member first saw changes beyond that index.
-    /// `None` if no changes are waiting to be uploaded.
-    pending_changes: Mutex<Option<(u64, Instant)>>,
+    /// Ascending log indexes that are waiting to be uploaded, each with when this member first saw it.
+    pending_changes: Mutex<Vec<(u64, Instant)>>,
     /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
     stuck_state_number: AtomicU64,
     /// The name and description of each backup history that an earlier cluster left behind. They are reported
@@ -177,29 +178,28 @@ impl Status {
         *self.started_at.lock()
     }
 
-    /// Records whether any changes are waiting to be uploaded. `index` is the log index that the backup has
-    /// reached. When `index` changes, the waiting time drops to at most `remainder_age`, the age of the
-    /// changes that were made during that upload.
-    pub(crate) fn record_pending_changes(
-        &self,
-        has_changed: bool,
-        index: u64,
-        remainder_age: Duration,
-    ) {
-        let mut pending_changes = self.pending_changes.lock();
-        let now = Instant::now();
-        let since = match *pending_changes {
-            Some((recorded_index, since)) if recorded_index == index => since,
-            Some((_, since)) => since + (now - since).saturating_sub(remainder_age),
-            None => now,
+    /// Records that changes up to the log index `pending_index` are waiting to be uploaded, or that none are.
+    pub(crate) fn record_pending_changes(&self, state: &BackupState, pending_index: Option<u64>) {
+        let mut sightings = self.pending_changes.lock();
+        let Some(pending_index) = pending_index else {
+            sightings.clear();
+            return;
         };
-        *pending_changes = has_changed.then_some((index, since));
+        sightings.retain(|(index, _)| *index > state.index);
+        if sightings.last().is_none_or(|(index, _)| *index < pending_index) {
+            sightings.push((pending_index, Instant::now()));
+        }
+        if sightings.len() > SIGHTINGS_MAX {
+            // Keep the earlier time, so that the age is never too low.
+            let (index, _) = sightings.remove(1);
+            sightings[0].0 = index;
+        }
     }
 
-    /// Returns when this member first saw the changes that are waiting to be uploaded, or `None` if there are
-    /// none.
-    pub(crate) fn pending_since(&self) -> Option<Instant> {
-        self.pending_changes.lock().map(|(_, since)| since)
+    /// Returns when this member first saw the oldest change that `state` lacks, or `None` if there is none.
+    pub(crate) fn pending_since(&self, state: &BackupState) -> Option<Instant> {
+        let sightings = self.pending_changes.lock();
+        sightings.iter().find(|(index, _)| *index > state.index).map(|(_, seen_at)| *seen_at)
     }
 
     /// Records that this member cannot upload the changes after `state`, so that another member takes over.

@@ -1,6 +1,6 @@
 //! The status tells what the destination can restore, and the cluster repairs what it cannot.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
@@ -282,4 +282,23 @@ async fn audit_long_history(behavior: Behavior) -> Result<()> {
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_age_includes_a_role_that_was_added_during_an_upload() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let cluster =
+        start(&bucket, &["--backup-verify-interval=0", "--backup-rate-limit=100KiB"]).await?;
+    let member = &cluster.members[0];
+    let before = member.put("a", "1").await?;
+    wait_fresh(member).await?;
+    put_random(member, 800_000).await?;
+    wait_status(member, |status| status["age_seconds"].as_u64() >= Some(2)).await?;
+    Kvctl::of(member).succeed(&["role", "add", "late"])?;
+    let added_at = Instant::now();
+    bucket.set(Behavior::Slow(Duration::from_secs(2)));
+    let status = wait_status(member, |status| status["newest"]["revision"] != before).await?;
+    let age = status["age_seconds"].as_u64().context("an age")?;
+    ensure!(status["is_complete"] == true || age + 3 >= added_at.elapsed().as_secs(), "{status}");
+    Ok(())
 }
