@@ -54,7 +54,7 @@ impl Backup {
 
     fn unrestorable_seconds(&self, state: &BackupState) -> i64 {
         let mut seconds = 0;
-        if state.full_bytes == 0 {
+        if state.full_bytes == 0 || !self.has_started_history(state) {
             seconds = seconds_since_unix(self.restorable_until(state));
         }
         if let Restorability::Broken { since, .. } = self.status.restorability(state) {
@@ -64,12 +64,13 @@ impl Backup {
         seconds
     }
 
-    /// Returns the Unix time of the last revision that has a full backup before it. If there is none, returns
-    /// when the backup was started.
+    /// Returns the Unix time of the last revision that has a full backup before it. If `--backup-to` has
+    /// none, returns when the backup was started.
     pub(crate) fn restorable_until(&self, state: &BackupState) -> i64 {
-        if state.full_bytes > 0 {
+        let has_started = self.has_started_history(state);
+        if has_started && state.full_bytes > 0 {
             state.seconds
-        } else if state.oldest > 0 {
+        } else if has_started && state.oldest > 0 {
             state.oldest
         } else {
             unix_seconds() - seconds_since(self.status.started_at())

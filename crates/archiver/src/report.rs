@@ -57,6 +57,13 @@ impl Backup {
         apply::backup(&self.member.store).unwrap_or_default()
     }
 
+    /// Returns true if this cluster has started a backup history, and that history is in this member's
+    /// `--backup-to`.
+    pub(crate) fn has_started_history(&self, state: &BackupState) -> bool {
+        state.number > 0
+            && self.settings.as_ref().is_some_and(|settings| state.place == settings.to.to_string())
+    }
+
     /// Returns the JSON of `/v1/backup`: a [`BackupReport`], or only `enabled` if there is no backup.
     ///
     /// Fails if the member records cannot be read.

@@ -115,10 +115,9 @@ impl Uploader {
         apply::backup(&self.member.store)
     }
 
-    /// Returns true if this cluster has started a backup history, and that history is in this member's
-    /// `--backup-to`.
+    /// See [`Backup::has_started_history`].
     pub(crate) fn has_started_history(&self, state: &BackupState) -> bool {
-        state.number > 0 && state.place == self.settings.to.to_string()
+        self.backup.has_started_history(state)
     }
 
     /// The length of the retention window. `None` keeps everything.

@@ -302,3 +302,23 @@ async fn the_age_includes_a_role_that_was_added_during_an_upload() -> Result<()>
     ensure!(status["is_complete"] == true || age + 3 >= added_at.elapsed().as_secs(), "{status}");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_age_grows_while_a_new_destination_has_no_backup() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    cluster.members[0].put("a", "1").await?;
+    wait_fresh(&cluster.members[0]).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
+    bucket.set(Behavior::Fails(403, "AccessDenied"));
+    cluster.members[0].add_arguments(&["--backup-to", "s3://bucket/other"]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    // Until the member has caught up, the age counts from its last upload.
+    let started_at = Instant::now();
+    wait_status(member, |status| {
+        started_at.elapsed().as_secs() >= 3 && status["age_seconds"].as_u64() >= Some(2)
+    })
+    .await?;
+    Ok(())
+}
