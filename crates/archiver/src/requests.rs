@@ -72,10 +72,15 @@ impl Backup {
             if self.uploader().is_none() {
                 return;
             }
-            let upload =
-                self.run_on_backup_threads(
-                    |uploader| async move { uploader.upload_last_delta().await },
-                );
+            let upload = self.run_on_backup_threads(|uploader| async move {
+                uploader.upload_last_delta().await?;
+                if uploader.state()?.full_bytes == 0 {
+                    return Err(Error::Backup(
+                        "they cannot be restored until a full backup is complete".to_owned(),
+                    ));
+                }
+                Ok(())
+            });
             let error = match tokio::time::timeout(FINAL_UPLOAD_TIMEOUT, upload).await {
                 Ok(Ok(())) => return,
                 Ok(Err(error)) => error.to_string(),

@@ -322,3 +322,16 @@ async fn the_age_grows_while_a_new_destination_has_no_backup() -> Result<()> {
     .await?;
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_warns_if_it_stops_before_the_full_backup_is_complete() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    bucket.set(Behavior::Fails(503, "SlowDown"));
+    let mut cluster = start(&bucket, &[]).await?;
+    let member = &mut cluster.members[0];
+    put_random(member, 100_000).await?;
+    bucket.set(Behavior::RefusesAbove(50_000));
+    member.wait_log("starting the continuous backup", DEADLINE).await?;
+    member.terminate(DEADLINE).await?;
+    member.wait_log("stopping before its last changes were backed up", DEADLINE).await
+}
