@@ -353,12 +353,34 @@ impl Planner {
             .filter(|stored| stored.is_finished())
             .map(|stored| stored.segment.id)
             .collect();
-        for delta in self.lineage.deltas.iter().skip(1) {
+        for (position, delta) in self.lineage.deltas.iter().enumerate().skip(1) {
             let Segment { index, parent, .. } = delta.segment;
-            if !listed_ids.contains(&parent) {
+            if !listed_ids.contains(&parent) && !self.follows_interrupted_upload(position) {
                 lost_segments.push((DamageMark { index, id: parent }, delta.written));
             }
         }
         lost_segments
+    }
+
+    /// Returns true if the delta at `position`, which must not be 0, is the first after a gap, and the full
+    /// backup that it continues was never completed.
+    fn follows_interrupted_upload(&self, position: usize) -> bool {
+        let deltas = &self.lineage.deltas;
+        let previous = deltas[position - 1].segment;
+        let delta = deltas[position].segment;
+        let next_full = self
+            .lineage
+            .full_backups
+            .iter()
+            .find(|full| full.is_finished() && full.segment.index > previous.index)
+            .map(|full| full.segment);
+        // An ordinary delta proves that a full backup was complete.
+        let mut before_next_full = deltas[position..]
+            .iter()
+            .take_while(|it| next_full.is_none_or(|full| it.segment.index <= full.index));
+        delta.is_provisional()
+            && !previous.is_provisional()
+            && next_full.is_none_or(|full| full.index >= delta.index || full.parent == delta.parent)
+            && before_next_full.all(|it| it.segment.is_provisional())
     }
 }

@@ -172,6 +172,17 @@ fn only_deltas_that_never_had_their_full_backup_are_left_out() {
 }
 
 #[test]
+fn an_interrupted_full_backup_after_a_gap_is_not_lost() {
+    let lost = |later: Vec<Segment>| planner(&[history(), later].concat()).lost().len();
+    let early = delta(70, 60, 6, 0).with_new_id(KeyId::NONE).provisional();
+    let second = delta(80, 70, early.id, 0).with_new_id(KeyId::NONE).provisional();
+    assert_eq!(lost(vec![early]), 0);
+    assert_eq!(lost(vec![early, full(75, 50, early.id, 7), delta(80, 70, early.id, 8)]), 0);
+    assert_eq!(lost(vec![early, delta(80, 70, early.id, 8)]), 1, "hides a lost full backup");
+    assert_eq!(lost(vec![full(60, 50, 5, 6), second]), 1, "hides a lost delta");
+}
+
+#[test]
 fn two_uploads_at_once_are_no_branch_but_two_clusters_are() {
     let mut segments = history();
     segments.push(delta(38, 30, 4, 8));
