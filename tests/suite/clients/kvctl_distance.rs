@@ -60,17 +60,20 @@ async fn relay(mut client: TcpStream, target: String, round_trips: Arc<AtomicUsi
     }
 }
 
+/// Returns the export of `count` keys, each with its own lease.
+fn leased_records(count: usize, value: &str) -> String {
+    String::from_iter((100..100 + count).map(|id| {
+        json!({"key": format!("s/{id}"), "value": value, "lease": id.to_string(), "ttl": 600})
+            .to_string()
+            + "\n"
+    }))
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn bulk_commands_do_not_wait_once_for_each_lease_or_key() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     let (address, round_trips) = start_relay(&cluster.members[0]).await?;
-    let [old, new] = ["old", "new"].map(|value| {
-        String::from_iter((100..300).map(|id| {
-            json!({"key": format!("s/{id}"), "value": value, "lease": id.to_string(), "ttl": 600})
-                .to_string()
-                + "\n"
-        }))
-    });
+    let [old, new] = ["old", "new"].map(|value| leased_records(200, value));
     for (command, input, output) in
         [("import", &*old, ""), ("import --overwrite", &*new, ""), ("export s/", "", &*new)]
     {
@@ -79,6 +82,19 @@ async fn bulk_commands_do_not_wait_once_for_each_lease_or_key() -> Result<()> {
         let count = round_trips.swap(0, Ordering::Relaxed);
         ensure!(count < 100, "{command} took {count} round trips for 200 keys");
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_export_of_many_leases_completes_under_a_low_rate_limit() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let member = &cluster.members[0];
+    let records = leased_records(64, "v");
+    Kvctl::patient(member).input(&records).succeed("import")?;
+    // A burst may queue for 5 s, so this limit admits 48 of the 64 lookups.
+    Kvctl::patient(member).succeed("limit set --address=127.0.0.1 --requests=8")?;
+    let printed = Kvctl::patient(member).succeed("export s/")?;
+    assert_eq!(printed.trim(), records.trim());
     Ok(())
 }
 

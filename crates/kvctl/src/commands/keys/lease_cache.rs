@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::future::join_all;
 use kvd_client::{Client, Result};
 
 const CONCURRENT_LOOKUPS_MAX: usize = 64;
@@ -19,11 +19,18 @@ impl LeaseCache {
         ids: impl Iterator<Item = i64>,
     ) -> Result<()> {
         let ids: HashSet<i64> = ids.filter(|id| *id != 0 && !self.0.contains_key(id)).collect();
-        let mut leases = stream::iter(ids)
-            .map(|id| client.lease_time_to_live(id, false))
-            .buffer_unordered(CONCURRENT_LOOKUPS_MAX);
-        while let Some(lease) = leases.try_next().await? {
-            self.0.insert(lease.id, (lease.ttl >= 0).then_some(lease.granted_ttl));
+        let ids = Vec::from_iter(ids);
+        for batch in ids.chunks(CONCURRENT_LOOKUPS_MAX) {
+            let lookups = batch.iter().map(|id| client.lease_time_to_live(*id, false));
+            let responses = join_all(lookups).await;
+            for (&id, response) in batch.iter().zip(responses) {
+                let lease = match response {
+                    Ok(lease) => lease,
+                    // A rate limit refuses or delays the end of a batch, but admits one request at a time.
+                    Err(_) => client.lease_time_to_live(id, false).await?,
+                };
+                self.0.insert(id, (lease.ttl >= 0).then_some(lease.granted_ttl));
+            }
         }
         Ok(())
     }
