@@ -37,6 +37,7 @@ var (
 	pause      = flag.Duration("pause", 10*time.Second, "time between a member's readiness and the next restart")
 	keyType    = flag.String("key", "rsa", "type of the members' TLS key: rsa or ec")
 	cpuPercent = flag.Uint("cpu-percent", 0, "CPU limit of each member, in percent of a core; requires root")
+	login      = flag.Bool("login", true, "enable authentication, and log in with a password")
 )
 
 type losses struct{ leases, watches, reads atomic.Int64 }
@@ -72,8 +73,6 @@ func enableAuth(ctx context.Context, config clientv3.Config) error {
 
 // register starts a client, which runs until ctx ends.
 func register(ctx context.Context, config clientv3.Config, number int, lost *losses) error {
-	config.Username = "app"
-	config.Password = "secret"
 	client, err := clientv3.New(config)
 	if err != nil {
 		return err
@@ -142,8 +141,12 @@ func run() (err error) {
 	for _, member := range cluster.members {
 		config.Endpoints = append(config.Endpoints, member.clientURL)
 	}
-	if err := enableAuth(ctx, config); err != nil {
-		return err
+	if *login {
+		if err := enableAuth(ctx, config); err != nil {
+			return err
+		}
+		config.Username = "app"
+		config.Password = "secret"
 	}
 	var lost losses
 	if err := registerAll(ctx, config, &lost); err != nil {
@@ -160,7 +163,7 @@ func run() (err error) {
 		return ctx.Err()
 	}
 	return json.NewEncoder(os.Stdout).Encode(map[string]any{
-		"clients": *clients, "key": *keyType, "cpu_percent": *cpuPercent, "pause_seconds": pause.Seconds(),
+		"clients": *clients, "key": *keyType, "login": *login, "cpu_percent": *cpuPercent, "pause_seconds": pause.Seconds(),
 		"lost_leases": lost.leases.Load(), "lost_watches": lost.watches.Load(), "failed_reads": lost.reads.Load(),
 	})
 }
