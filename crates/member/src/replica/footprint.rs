@@ -137,10 +137,13 @@ impl MemberContext {
         let Footprint { keys, leases, revision_details, .. } = footprint;
         let bytes = keys.max(leases).max(revision_details).max(other_bytes);
         if bytes == keys {
-            let what = format!(
-                "the key index, with {} and all uncompacted revisions",
+            // Counting would block this thread until the installation ends.
+            let count = if self.store.is_installing() {
+                "its keys".to_owned()
+            } else {
                 counted(self.store.keys_count(), "key")
-            );
+            };
+            let what = format!("the key index, with {count} and all uncompacted revisions");
             (bytes, what, "delete the keys that you do not need, and compact")
         } else if bytes == leases {
             let what = counted(self.store.table_len(Table::Lease) as u64, "lease");

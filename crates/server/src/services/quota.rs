@@ -21,6 +21,7 @@ pub(crate) async fn set(call: Call, mut quota: Quota) -> Result<QuotaUsage> {
         ));
     }
     quota.fill_default_history();
+    member.wait_installed().await?;
     while member.store.usage(&prefix).is_none() {
         let count = Request::CountPrefix(Prefix { prefix: prefix.clone() });
         member.submit(ClientId::default(), caller.clone(), count).await?;

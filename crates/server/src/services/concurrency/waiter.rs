@@ -251,7 +251,11 @@ impl Position {
         })
     }
 
+    /// Returns false while a snapshot is installed, because the read would block this thread.
     fn is_gone(&self, member: &MemberContext) -> bool {
+        if member.store.is_installing() {
+            return false;
+        }
         let options = RangeOptions { count_only: true, ..RangeOptions::default() };
         member.store.range(&self.entry.key, &[], &options).is_ok_and(|range| range.count == 0)
     }
