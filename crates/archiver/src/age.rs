@@ -96,9 +96,23 @@ impl Backup {
             if let Ok(index) = self.member.node.read_index().await
                 && self.member.raft.wait_applied(index).await.is_ok()
             {
+                self.date_missed_changes();
                 *self.status.last_contact.lock() = Some(asked_at);
             }
             tokio::time::sleep(CONTACT_INTERVAL.saturating_sub(asked_at.elapsed())).await;
+        }
+    }
+
+    /// Dates the changes that this member finds after a restart or a partition. Leases and users have no
+    /// timestamps, so they count from the last contact or the last upload, whichever is later.
+    fn date_missed_changes(&self) {
+        let state = self.state();
+        if let Some(seconds) = self.seconds_out_of_contact(&state)
+            && self.member.store.has_changed(state.revision, state.index)
+        {
+            let seconds = seconds.min(seconds_since_unix(state.uploaded));
+            let waited = Duration::from_secs(seconds.unsigned_abs());
+            self.status.backdate_pending_changes(self.member.raft.applied_index().0, waited);
         }
     }
 }

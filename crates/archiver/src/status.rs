@@ -189,17 +189,28 @@ impl Status {
         if sightings.last().is_none_or(|(index, _)| *index < pending_index) {
             sightings.push((pending_index, Instant::now()));
         }
-        if sightings.len() > SIGHTINGS_MAX {
+        while sightings.len() > SIGHTINGS_MAX {
             // Keep the earlier time, so that the age is never too low.
-            let (index, _) = sightings.remove(1);
-            sightings[0].0 = index;
+            let (index, seen_at) = sightings.remove(1);
+            sightings[0] = (index, seen_at.min(sightings[0].1));
+        }
+    }
+
+    /// Records that the changes up to the log index `index` may already have `waited` for their upload.
+    pub(crate) fn backdate_pending_changes(&self, index: u64, waited: Duration) {
+        if let Some(since) = Instant::now().checked_sub(waited) {
+            self.pending_changes.lock().push((index, since));
         }
     }
 
     /// Returns when this member first saw the oldest change that `state` lacks, or `None` if there is none.
     pub(crate) fn pending_since(&self, state: &BackupState) -> Option<Instant> {
         let sightings = self.pending_changes.lock();
-        sightings.iter().find(|(index, _)| *index > state.index).map(|(_, seen_at)| *seen_at)
+        sightings
+            .iter()
+            .filter(|(index, _)| *index > state.index)
+            .map(|(_, seen_at)| *seen_at)
+            .min()
     }
 
     /// Records that this member cannot upload the changes after `state`, so that another member takes over.

@@ -194,6 +194,9 @@ impl Auditor {
             None if planner_with_all_keys.ranges().is_empty() => {
                 "the destination has no usable full backup"
             }
+            None if planner_with_all_keys.before_open_gap().is_some() => {
+                "the full backup after a gap is not complete"
+            }
             None => "a delta since the last usable full backup is missing or damaged",
         };
         text.to_owned()

@@ -304,6 +304,25 @@ async fn the_age_includes_a_role_that_was_added_during_an_upload() -> Result<()>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_age_of_a_waiting_role_survives_a_restart() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut cluster = start(&bucket, &[]).await?;
+    let member = &mut cluster.members[0];
+    member.put("a", "1").await?;
+    wait_fresh(member).await?;
+    bucket.set(Behavior::Fails(403, "AccessDenied"));
+    Kvctl::of(member).succeed(&["role", "add", "late"])?;
+    wait_status(member, |status| status["age_seconds"].as_u64() >= Some(8)).await?;
+    member.terminate(DEADLINE).await?;
+    cluster.start_all().await?;
+    // Until the member has caught up, the age counts from its last upload anyway.
+    let started_at = Instant::now();
+    let status = wait_status(&cluster.members[0], |_| started_at.elapsed().as_secs() >= 3).await?;
+    ensure!(status["age_seconds"].as_u64() >= Some(8), "{status}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_age_grows_while_a_new_destination_has_no_backup() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = start(&bucket, &[]).await?;
