@@ -30,6 +30,7 @@ impl Backup {
     /// Returns the age in seconds of the oldest change that a restore could lose.
     pub(crate) fn age_seconds(&self, state: &BackupState) -> i64 {
         self.lag_seconds(state)
+            .max(self.status.missed_since(state).map_or(0, seconds_since))
             .max(self.unrestorable_seconds(state))
             .max(self.seconds_out_of_contact(state).unwrap_or(0))
     }
@@ -112,7 +113,7 @@ impl Backup {
         {
             let seconds = seconds.min(seconds_since_unix(state.uploaded));
             let waited = Duration::from_secs(seconds.unsigned_abs());
-            self.status.backdate_pending_changes(self.member.raft.applied_index().0, waited);
+            self.status.record_missed_changes(self.member.raft.applied_index().0, waited);
         }
     }
 }

@@ -120,6 +120,9 @@ pub(crate) struct Status {
     failure: Mutex<Option<Failure>>,
     /// Ascending log indexes that are waiting to be uploaded, each with when this member first saw it.
     pending_changes: Mutex<Vec<(u64, Instant)>>,
+    /// Log indexes that were waiting when this member regained contact, each with its earliest possible time.
+    /// That may be far too early, so it counts for the age, but raises no alarm.
+    missed_changes: Mutex<Vec<(u64, Instant)>>,
     /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
     stuck_state_number: AtomicU64,
     /// The name and description of each backup history that an earlier cluster left behind. They are reported
@@ -147,6 +150,7 @@ impl Default for Status {
             last_contact: Mutex::default(),
             failure: Mutex::default(),
             pending_changes: Mutex::default(),
+            missed_changes: Mutex::default(),
             stuck_state_number: AtomicU64::new(0),
             lost_writes: Mutex::default(),
             predecessors: Mutex::default(),
@@ -167,6 +171,10 @@ impl AuditOutcome {
     }
 }
 
+fn earliest_after(changes: &[(u64, Instant)], uploaded_index: u64) -> Option<Instant> {
+    changes.iter().filter(|(index, _)| *index > uploaded_index).map(|(_, time)| *time).min()
+}
+
 impl Status {
     /// Records that the task has started, and discards the previous run's audit.
     pub(crate) fn record_start(&self) {
@@ -180,6 +188,9 @@ impl Status {
 
     /// Records that changes up to the log index `pending_index` are waiting to be uploaded, or that none are.
     pub(crate) fn record_pending_changes(&self, state: &BackupState, pending_index: Option<u64>) {
+        self.missed_changes
+            .lock()
+            .retain(|(index, _)| pending_index.is_some() && *index > state.index);
         let mut sightings = self.pending_changes.lock();
         let Some(pending_index) = pending_index else {
             sightings.clear();
@@ -197,20 +208,21 @@ impl Status {
     }
 
     /// Records that the changes up to the log index `index` may already have `waited` for their upload.
-    pub(crate) fn backdate_pending_changes(&self, index: u64, waited: Duration) {
+    pub(crate) fn record_missed_changes(&self, index: u64, waited: Duration) {
         if let Some(since) = Instant::now().checked_sub(waited) {
-            self.pending_changes.lock().push((index, since));
+            self.missed_changes.lock().push((index, since));
         }
     }
 
     /// Returns when this member first saw the oldest change that `state` lacks, or `None` if there is none.
     pub(crate) fn pending_since(&self, state: &BackupState) -> Option<Instant> {
-        let sightings = self.pending_changes.lock();
-        sightings
-            .iter()
-            .filter(|(index, _)| *index > state.index)
-            .map(|(_, seen_at)| *seen_at)
-            .min()
+        earliest_after(&self.pending_changes.lock(), state.index)
+    }
+
+    /// Returns the earliest possible time of the changes that `state` lacks, and that this member found after
+    /// it was out of contact. Returns `None` if there are none.
+    pub(crate) fn missed_since(&self, state: &BackupState) -> Option<Instant> {
+        earliest_after(&self.missed_changes.lock(), state.index)
     }
 
     /// Records that this member cannot upload the changes after `state`, so that another member takes over.
@@ -368,5 +380,22 @@ impl Status {
             (last_range.last, last_range.until) = (state.revision, state.seconds);
         }
         ranges
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_missed_change_is_kept_apart_from_the_measured_lag() {
+        let status = Status::default();
+        let state = BackupState { index: 5, ..BackupState::default() };
+        status.record_missed_changes(7, Duration::from_secs(1));
+        assert!(status.pending_since(&state).is_none());
+        status.record_pending_changes(&state, Some(7));
+        assert!(status.missed_since(&state).is_some());
+        status.record_pending_changes(&state, None);
+        assert!(status.missed_since(&state).is_none());
     }
 }
