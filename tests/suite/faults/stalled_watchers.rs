@@ -263,8 +263,8 @@ async fn a_slow_json_watcher_keeps_its_connection_while_memory_is_short() -> Res
     let mut watchers =
         [watch_json(member, Protocol::Http).await?, watch_json(member, Protocol::WebSocket).await?];
     member.put("k", vec![0; 300_000]).await?;
-    // At this rate, the member's socket accepts nothing for about 6 seconds.
-    let messages = try_join_all(watchers.iter_mut().map(|it| it.next_slowly(30_000))).await?;
+    // At this rate, the member's socket accepts nothing for about 5 seconds.
+    let messages = try_join_all(watchers.iter_mut().map(|it| it.next_slowly(40_000))).await?;
     ensure!(messages.iter().all(|message| message.len() > 400_000));
     Ok(())
 }

@@ -11,16 +11,18 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvd_member::admission::reclaim::{ClientResources, Resource};
-use kvd_member::limits::SHORT_RESPONSE_BYTES;
+use kvd_member::limits::{MEMORY_WAIT, SHORT_RESPONSE_BYTES};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tonic::Status;
 
-/// How long a write may be blocked before the reclaimer's own 3 seconds begin.
+/// After this long, the kernel's buffers are full, so further progress shows that the client is reading.
+const BUFFERS_FULL_AFTER: Duration = Duration::from_secs(1);
+/// How long a write of an unknown client may be blocked before the reclaimer's own 3 seconds begin.
 ///
-/// A blocked socket accepts data again only after its client has read about 200 kB, so 20 seconds protect a
-/// client that reads 10 kB per second. A longer time would let requests that wait for this memory time out.
-const GRACE: Duration = Duration::from_secs(17);
+/// A blocked socket accepts data again only after its client has read about 200 kB, so 10 seconds protect a
+/// client that reads 20 kB per second. Other watchers wait this long for the memory of a paused client.
+const FIRST_GRACE: Duration = Duration::from_secs(7);
 
 /// A stream whose blocked write fails if the member reclaims the message that is being written.
 pub(super) struct ReclaimableStream<S> {
@@ -28,20 +30,33 @@ pub(super) struct ReclaimableStream<S> {
     resources: ClientResources,
     /// Size of the largest buffer since the last flush. All of it stays allocated until its end is written.
     held_bytes: usize,
+    /// When the first write since the last flush was blocked.
+    blocked_at: Option<Instant>,
+    /// Extra time before the message can be reclaimed. It grows once the client has shown that it reads.
+    grace: Duration,
     reclaimed: Option<BoxFuture<'static, Status>>,
 }
 
 impl<S> ReclaimableStream<S> {
     pub(super) fn new(inner: S, resources: ClientResources) -> Self {
-        ReclaimableStream { inner, resources, held_bytes: 0, reclaimed: None }
+        ReclaimableStream {
+            inner,
+            resources,
+            held_bytes: 0,
+            blocked_at: None,
+            grace: FIRST_GRACE,
+            reclaimed: None,
+        }
     }
 
     fn poll_reclaimed(&mut self, context: &mut Context<'_>) -> Poll<Status> {
+        self.blocked_at.get_or_insert_with(Instant::now);
         let reclaimed = self.reclaimed.get_or_insert_with(|| {
             let resources = self.resources.clone();
             let memory = Resource::Memory(self.held_bytes as u64);
+            let grace = sleep(self.grace);
             Box::pin(async move {
-                sleep(GRACE).await;
+                grace.await;
                 resources.reclaimed(memory).await
             })
         });
@@ -81,6 +96,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReclaimableStream<S> {
             return self.poll_reclaimed(context).map(|status| Err(io::Error::other(status)));
         }
         self.reclaimed = None;
+        if self.blocked_at.is_some_and(|at| at.elapsed() >= BUFFERS_FULL_AFTER) {
+            self.grace = MEMORY_WAIT;
+        }
         result
     }
 
@@ -91,6 +109,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for ReclaimableStream<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.held_bytes = 0;
+        self.blocked_at = None;
         Pin::new(&mut self.inner).poll_flush(context)
     }
 
