@@ -46,6 +46,13 @@ pub struct Options {
     pub patience: Duration,
 }
 
+/// How clients read.
+#[derive(Clone, Copy, PartialEq)]
+enum Reads {
+    Gets,
+    GetsAndComparisons,
+}
+
 /// A running workload.
 #[derive(Debug)]
 pub struct Workload {
@@ -104,18 +111,25 @@ impl Workload {
         Ok(Workload::over(&ways?, options))
     }
 
+    /// Like [`Self::start`], without transactions that only compare. etcd, and kvd before 0.9.0, answer those
+    /// from stale data.
+    pub fn without_comparisons(urls: &[String], options: &Options) -> Result<Workload> {
+        let ways: Result<Vec<Way>> = urls.iter().map(|url| way_to(url)).collect();
+        Ok(Workload::spawn(&ways?, &Login(None), Reads::Gets, options))
+    }
+
     /// Starts the clients against the member at `url`. They send the newest of `tokens`.
     pub fn with_tokens(url: &str, tokens: Tokens, options: &Options) -> Result<Workload> {
         let login = Login(Some(tokens));
-        Ok(Workload::spawn(&[way_to(url)?], &login, options))
+        Ok(Workload::spawn(&[way_to(url)?], &login, Reads::GetsAndComparisons, options))
     }
 
     /// Starts the clients. Each uses the members that `ways` lead to in turn.
     pub fn over(ways: &[Way], options: &Options) -> Workload {
-        Workload::spawn(ways, &Login(None), options)
+        Workload::spawn(ways, &Login(None), Reads::GetsAndComparisons, options)
     }
 
-    fn spawn(ways: &[Way], login: &Login, options: &Options) -> Workload {
+    fn spawn(ways: &[Way], login: &Login, reads: Reads, options: &Options) -> Workload {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
         let failures = watch::Sender::default();
@@ -131,6 +145,7 @@ impl Workload {
                     ways: ways.to_vec(),
                     connected: None,
                     login: login.clone(),
+                    reads,
                     member: number % ways.len(),
                     values: Arc::clone(&values),
                     places: Arc::clone(&places),
@@ -256,6 +271,7 @@ struct Client {
     ways: Vec<Way>,
     connected: Option<Kv>,
     login: Login,
+    reads: Reads,
     member: usize,
     values: Arc<AtomicU64>,
     /// Number of operations that were begun in the place of each key.
@@ -325,8 +341,8 @@ impl Client {
     fn choose(&mut self, current: Option<u64>) -> Input {
         let value = self.values.fetch_add(1, Ordering::Relaxed);
         match self.random.random_range(0..100) {
-            0..40 => Input::Get,
-            40..50 => Input::Compare(current),
+            40..50 if self.reads == Reads::GetsAndComparisons => Input::Compare(current),
+            0..50 => Input::Get,
             50..75 => Input::Put(value),
             75..95 => Input::Swap { expected: current, value },
             _ => Input::Delete,

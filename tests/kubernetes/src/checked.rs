@@ -45,7 +45,7 @@ impl Checked {
     fn resume(&mut self) -> Result<()> {
         let _inside = self.runtime.enter();
         let urls = std::slice::from_ref(&self.url);
-        self.running = Some(Workload::start(urls, &self.options)?);
+        self.running = Some(Workload::without_comparisons(urls, &self.options)?);
         Ok(())
     }
 

@@ -91,7 +91,7 @@ impl Contender {
         };
         let (leader, term) = leader_and_term(&cluster).await?;
         Ok(Contender {
-            clients: Workload::start(&cluster.client_urls(), &options)?,
+            clients: Workload::without_comparisons(&cluster.client_urls(), &options)?,
             cluster,
             network,
             leader,

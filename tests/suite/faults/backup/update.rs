@@ -77,7 +77,7 @@ async fn a_rolling_upgrade_with_a_backup_fails_no_request_and_loses_nothing() ->
     for index in (first..first + 3).map(|turn| turn % 3) {
         let mut others = cluster.client_urls();
         let own = others.remove(index);
-        let running = Workload::start(&others, &options)?;
+        let running = Workload::without_comparisons(&others, &options)?;
         running.progress(100).await?;
         ensure!(cluster.members[index].terminate(DEADLINE).await?.success());
         running.progress(100).await?;
@@ -237,7 +237,7 @@ async fn serve_under_each_leader(cluster: &Cluster, earlier: &Histories) -> Resu
         pause: Duration::from_millis(2),
         patience: workload::SHORT_TIMEOUT,
     };
-    let running = Workload::start(&cluster.client_urls(), &options)?;
+    let running = Workload::without_comparisons(&cluster.client_urls(), &options)?;
     for member in &cluster.members {
         let id = member.status().await?.header.unwrap_or_default().member_id;
         let leader = &cluster.members[cluster.leader().await?];
