@@ -46,7 +46,7 @@ pub struct Options {
     pub patience: Duration,
 }
 
-/// How clients read.
+/// The kinds of read that clients send.
 #[derive(Clone, Copy, PartialEq)]
 enum Reads {
     Gets,

@@ -18,7 +18,7 @@ use tonic::Status;
 
 /// After this long, the kernel's buffers are full, so further progress shows that the client is reading.
 const BUFFERS_FULL_AFTER: Duration = Duration::from_secs(1);
-/// How long a write of an unknown client may be blocked before the reclaimer's own 3 seconds begin.
+/// The time for which a write to an unknown client may block before the reclaimer's own 3 seconds begin.
 ///
 /// A blocked socket accepts data again only after its client has read about 200 kB, so 10 seconds protect a
 /// client that reads 20 kB per second. Other watchers wait this long for the memory of a paused client.
