@@ -19,7 +19,7 @@ pub(crate) const DEFAULT_URL: &str = "http://localhost:2380";
 pub(crate) struct Cli {
     #[command(subcommand)]
     pub(crate) command: Command,
-    /// Set the output format
+    /// Print results in this format
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Simple)]
     pub(crate) write_out: Format,
     /// Time to wait for the data directory lock; 0 waits indefinitely
@@ -80,7 +80,7 @@ pub(crate) enum Command {
     Dump(DumpCommand),
     /// Generates a completion script
     Completion { shell: Shell },
-    /// Prints the version of kvutl
+    /// Shows kvutl's version
     Version,
 }
 

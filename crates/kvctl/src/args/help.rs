@@ -9,7 +9,7 @@ use strsim::levenshtein;
 use super::limits::LIMITED_USER_FLAG;
 
 const GLOBAL_OPTIONS_HINT: &str =
-    "Use \"kvctl options\" for a list of global command-line options (applies to all commands).\n";
+    "Run \"kvctl options\" to see the flags that every command accepts.\n";
 
 const ROOT_HELP_EXAMPLES: &str = "
 Examples:
@@ -282,7 +282,7 @@ pub(crate) fn global_options_help() -> String {
     let root = super::command();
     let globals =
         root.get_arguments().filter(|arg| arg.is_global_set()).map(FlagHelpRow::from_arg).collect();
-    format!("The following options can be passed to any command:\n\n{}", format_flags(globals))
+    format!("Every command accepts these flags:\n\n{}", format_flags(globals))
 }
 
 fn format_command_row(command: Option<&Command>, width: usize) -> String {

@@ -84,7 +84,7 @@ pub(crate) struct GetArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "put [options] <key> <value> (<value> can also be given from stdin)")]
+#[command(override_usage = "put [options] <key> [value]")]
 pub(crate) struct PutArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,

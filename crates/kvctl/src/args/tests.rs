@@ -308,8 +308,7 @@ fn help_has_cobras_layout() {
          Usage:\n  kvctl compaction [options] <revision> [flags]\n\n\
          Flags:\n  -h, --help       help for compaction\n      \
          --physical   wait until the old revisions have been deleted from the store\n\
-         Use \"kvctl options\" for a list of global command-line options (applies to all \
-         commands).\n"
+         Run \"kvctl options\" to see the flags that every command accepts.\n"
     );
     assert_eq!(help(&["help", "mem", "list"]), help(&["member", "list", "-h"]));
     let member = help(&["member"]);
