@@ -7,6 +7,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_base::urls::texts;
 use kvd_gateway::V2;
+use kvd_member::admission::refusal::Overload;
 use kvd_member::cluster::damage::repair;
 use kvd_member::limits as member_limits;
 use kvd_member::resources;
@@ -75,6 +76,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     metrics.slow_request.set_threshold(monitoring.slow_request);
     metrics.slow_apply.set_threshold(monitoring.slow_apply);
     settings.export(&metrics);
+    Overload::register_metrics();
     let security = Security::open(settings, &metrics)?;
     kvd_raft::ticks::begin();
     let runtime = resources::runtime_builder("consensus", plan.consensus_threads)

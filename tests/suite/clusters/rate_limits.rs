@@ -40,6 +40,8 @@ async fn a_user_is_delayed_then_refused_and_keeps_its_watches() -> Result<()> {
             .contains("permission denied")
     );
 
+    ensure!(member.metric("kvd_too_many_requests_total{cause=\"rate_limit\"}")? == 0.0);
+
     // A second of requests passes at once. The others cannot be faster than the rate.
     let started = Instant::now();
     ensure!(limit("set --user=batch --requests=20")? == "user batch: 20 requests a second\n");

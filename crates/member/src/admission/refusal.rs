@@ -33,6 +33,24 @@ pub enum Overload {
 }
 
 impl Overload {
+    /// Exports a count of 0 for each cause. Otherwise, Prometheus would not see the first refusals as an
+    /// increase.
+    pub fn register_metrics() {
+        for overload in [
+            Self::Memory,
+            Self::Streams,
+            Self::Writes,
+            Self::Deadline,
+            Self::RateLimit,
+            Self::Passwords,
+            Self::Proposals,
+            Self::Apply,
+            Self::Compaction,
+        ] {
+            REFUSALS.with_label_values(&[overload.cause_and_remedy().0]);
+        }
+    }
+
     /// Counts and logs a refusal. Returns the error for the client.
     pub fn into_error(self) -> WireError {
         self.record();
@@ -48,7 +66,16 @@ impl Overload {
 
     /// Counts a refusal in the metrics, and logs it with a remedy at most once per cause every 10 s.
     pub fn record(self) {
-        let (cause, remedy) = match self {
+        let (cause, remedy) = self.cause_and_remedy();
+        let count = REFUSALS.with_label_values(&[cause]);
+        count.inc();
+        if LINES.allows(cause) {
+            tracing::warn!(cause, total = count.get(), remedy, "too many requests");
+        }
+    }
+
+    fn cause_and_remedy(self) -> (&'static str, &'static str) {
+        match self {
             Self::Memory => ("memory", "paginate large lists, or raise --memory-limit"),
             Self::Streams => ("streams", "raise --memory-limit"),
             Self::Writes => ("writes", "check the disks and `kvctl top`"),
@@ -60,11 +87,6 @@ impl Overload {
             Self::Proposals => ("proposals", "check the disks"),
             Self::Apply => ("apply", "check this member's disk"),
             Self::Compaction => ("compaction", "raise the quota"),
-        };
-        let count = REFUSALS.with_label_values(&[cause]);
-        count.inc();
-        if LINES.allows(cause) {
-            tracing::warn!(cause, total = count.get(), remedy, "too many requests");
         }
     }
 }
