@@ -49,7 +49,8 @@ def middle(values: list[float]) -> str:
 
 def spread(values: list[float]) -> str:
     """Returns the median, and the range if the values differ."""
-    return middle(values) + (f" ({number(min(values))}–{number(max(values))})" if len(set(values)) > 1 else "")
+    low, high = number(min(values)), number(max(values))
+    return middle(values) + (f" ({low}–{high})" if low != high else "")
 
 
 def by_server(runs: list[Run], field: str, unit: int = 1, summarise: Callable[[list[float]], str] = middle) -> list[str]:
@@ -96,25 +97,20 @@ def summary() -> str:
             ("Peak MiB per member, 1,000 simulated Kubernetes nodes¹", "nodes-1000", "nodes", {}, "peak_mib"),
             ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
             ("Leases lost in one rolling restart, 300 clients that log in", "fleet-300", "fleets", {}, "lost_leases"),
-        ]] + [cloud_row()])
-
-
-def cloud_row() -> Row:
-    runs = select("zones", "distances")
-    puts = by_server(runs, "Put at a follower, ms")
-    gets = by_server(runs, "Steady gets at a follower beside puts, ms")
-    return ["zones", "Latency across imitated cloud zones, ms: a put; a get beside puts",
-            *map("; ".join, zip(puts, gets, strict=True))]
+            ("Milliseconds for a put, across imitated cloud zones", "zones", "distances", {}, "Put at a follower, ms"),
+            ("Milliseconds for a get beside puts, across those zones", "zones", "distances", {},
+             "Steady gets at a follower beside puts, ms"),
+        ]])
 
 
 def overload() -> str:
-    losses = spread([run["lost_leases"] for run in select("go-3000", "runs")])
-    text = f"3,000 Go clients on two cores lost a median of {losses} leases in a rolling restart ({versions(['go-3000'])[0]})"
+    losses = middle([run["lost_leases"] for run in select("go-3000", "runs")])
+    text = f"3,000 Go clients on two cores lost a median of {losses} leases in a quick rolling restart"
     if runs := [run for run in valid_surges("surge") if run["server"] == "kvd"]:
         run = max(runs, key=lambda run: run["offered_per_second"])
-        text += (f", and at {number(run['offered_per_second'] / run['capacity'])} times its capacity for puts, a cluster "
-                 f"answered {run['timely_per_second'] / run['capacity']:.0%} of that capacity in time ({versions(['surge'])[0]})")
-    return text
+        text += (f", and a cluster that was offered {number(run['offered_per_second'] / run['capacity'])} times its capacity "
+                 f"for puts answered {run['timely_per_second'] / run['capacity']:.0%} of that capacity in time")
+    return f"{text} ({', '.join(name for name in versions(['go-3000', 'surge']) if name.startswith('kvd'))})"
 
 
 def machines() -> str:
@@ -128,8 +124,8 @@ def peak() -> str:
                               ("Put, TLS and login", "peak-tls", "put +tls +auth simple"),
                               ("Get, TLS and login", "peak-tls", "get +tls +auth simple")]:
         runs = select(part, "peaks", case=case)
-        rows.append([part, title, *(pair(runs, field) for field in ("per_second", "p99_ms", "cpu_us"))])
-    return table("Request | Per second | p99, ms | CPU µs each", rows)
+        rows.append([part, title, *(pair(runs, field) for field in ("per_second", "p99_ms", "cpu_us", "peak_mib"))])
+    return table("Request | Per second | p99, ms | CPU µs each | Peak MiB per member", rows)
 
 
 def leader_thread() -> str:
@@ -199,9 +195,9 @@ def surge() -> str:
             remarks = "".join(f" (invalid for {run['server']}: the generator lagged)"
                               for run in runs if run not in valid_surges(part))
             rows.append([part, f"{number(rate)} {request}{remarks}", pair(runs, "capacity"), pair(runs, "timely_per_second"),
-                         pair(runs, "recovery_seconds").replace("failed", "over 8")])
+                         pair(runs, "recovery_seconds").replace("failed", "over 8"), pair(runs, "lost_leases")])
     image = "\n![Timely answers by offered puts](surge.svg)\n" if valid_surges("surge") else ""
-    return table("Offered per second | Capacity | Timely answers | Seconds to recover", rows) + image
+    return table("Offered per second | Capacity | Timely answers | Seconds to recover | Lost leases, of 3", rows) + image
 
 
 def failover() -> str:
