@@ -19,6 +19,7 @@ ROOT = Path(__file__).resolve().parent.parent
 RESULTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benches/results").glob("*.json")}
 SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
 NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
+SURGES = {"puts": "surge", "gets": "surge-get"}
 MIB = 1 << 20
 # A surge whose generator was later than this did not offer its rate.
 GENERATOR_LAG_MS_MAX = 1000
@@ -104,13 +105,16 @@ def summary() -> str:
 
 
 def overload() -> str:
-    losses = middle([run["lost_leases"] for run in select("go-3000", "runs")])
+    losses = spread([run["lost_leases"] for run in select("go-3000", "runs")])
     text = f"3,000 Go clients on two cores lost a median of {losses} leases in a quick rolling restart"
-    if runs := [run for run in valid_surges("surge") if run["server"] == "kvd"]:
-        run = max(runs, key=lambda run: run["offered_per_second"])
-        text += (f", and a cluster that was offered {number(run['offered_per_second'] / run['capacity'])} times its capacity "
-                 f"for puts answered {run['timely_per_second'] / run['capacity']:.0%} of that capacity in time")
-    return f"{text} ({', '.join(name for name in versions(['go-3000', 'surge']) if name.startswith('kvd'))})"
+    shares = []
+    for request, part in SURGES.items():
+        for run in valid_surges(part):
+            if run["server"] == "kvd" and math.isclose(run["offered_per_second"], 3 * run["capacity"]):
+                shares.append(f"{run['timely_per_second'] / run['offered_per_second']:.0%} of {request}")
+    if shares:
+        text += f", and at three times its capacity, a cluster answered {' and '.join(shares)} in time"
+    return f"{text} ({', '.join(name for name in versions(['go-3000', *SURGES.values()]) if name.startswith('kvd'))})"
 
 
 def machines() -> str:
@@ -189,7 +193,7 @@ def valid_surges(part: str) -> list[Run]:
 
 def surge() -> str:
     rows = []
-    for request, part in [("puts", "surge"), ("gets", "surge-get")]:
+    for request, part in SURGES.items():
         for rate in sorted({run["offered_per_second"] for run in select(part, "surges")}):
             runs = select(part, "surges", offered_per_second=rate)
             remarks = "".join(f" (invalid for {run['server']}: the generator lagged)"
