@@ -97,10 +97,11 @@ def summary() -> str:
             ("Peak linearizable gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
             ("Peak MiB per member, 1,000 simulated Kubernetes nodes¹", "nodes-1000", "nodes", {}, "peak_mib"),
             ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
-            ("Leases lost in one rolling restart, 300 clients that log in", "fleet-300", "fleets", {}, "lost_leases"),
-            ("Milliseconds for a put, across imitated cloud zones", "zones", "distances", {}, "Put at a follower, ms"),
-            ("Milliseconds for a get beside puts, across those zones", "zones", "distances", {},
+            ("Leases lost in one rolling restart, 300 clients sharing a password", "fleet-300", "fleets", {}, "lost_leases"),
+            ("Imitated cloud zones: put at a follower, ms", "zones", "distances", {}, "Put at a follower, ms"),
+            ("Same zones: get at a follower during puts, ms", "zones", "distances", {},
              "Steady gets at a follower beside puts, ms"),
+            ("Same zones: keep-alive at the leader, ms", "zones", "distances", {}, "Keep-alive at the leader, ms"),
         ]])
 
 
