@@ -184,8 +184,9 @@ def go_fleet() -> str:
     rows = []
     for title, part in [("500, with 0.1 cores per member", "go-500"), ("3,000, with restarts 5 s apart", "go-3000")]:
         runs = select(part, "runs")
-        rows.append([part, title, str(len(runs)), pair(runs, "lost_leases", summarise=spread)])
-    return table("Go clients | Runs | Lost leases", rows)
+        rows.append([part, title, str(len(runs)),
+                     *(pair(runs, field, summarise=spread) for field in ("lost_leases", "failed_reads"))])
+    return table("Go clients | Runs | Lost leases | Failed reads", rows)
 
 
 def valid_surges(part: str) -> list[Run]:
@@ -210,7 +211,7 @@ def failover() -> str:
     for title, fault in [("is killed", "is killed"), ("falls silent", "falls silent"), ("shuts down", "is stopped in order")]:
         runs = select("failover", "failovers", fault=fault)
         pauses = [run | {"ms": pause["secs"] * 1e3 + pause["nanos"] / 1e6} for run in runs for pause in run["pauses"]]
-        rows.append(["failover", title, pair(pauses, "ms"), pair(runs, "failed")])
+        rows.append(["failover", title, pair(pauses, "ms", summarise=spread), pair(runs, "failed")])
     return table("The leader | Longest pause, ms | Failed puts in three runs", rows)
 
 
