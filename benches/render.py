@@ -139,7 +139,8 @@ def leader_thread() -> str:
 
 def one_client() -> str:
     rows = []
-    for title, workload in [("Sequential puts at a follower", "put"), ("A recorded Kubernetes control plane", "control plane")]:
+    for title, workload in [("Sequential puts at a follower", "put"),
+                            ("Kubernetes traffic at its recorded rate", "control plane")]:
         runs = select("one-client", "measurements", workload=workload)
         rows.append(["one-client", title, pair(runs, "per_second"), pair(runs, "p99_us", 1000), pair(runs, "cpu_us")])
     return table("Requests | Per second | p99, ms | CPU µs each", rows)
