@@ -110,7 +110,10 @@ def parse_options() -> argparse.Namespace:
     for program in [options.etcd, options.programs / "kvd", *launchers]:
         if not shutil.which(program):
             parser.error(f"{program} is not an executable file")
-    version = re.match(r"etcd Version: (\d+)\.(\d+)\.(\d+)", read_version(options.etcd))
+    try:
+        version = re.match(r"etcd Version: (\d+)\.(\d+)\.(\d+)", read_version(options.etcd))
+    except (OSError, subprocess.CalledProcessError) as error:
+        parser.error(f"cannot read the version of {options.etcd}: {error}")
     if not version or tuple(map(int, version.groups())) < OLDEST_ETCD:
         parser.error("use etcd 3.7.5 or later: 3.7.1 resends log entries, which flatters kvd")
     return options
