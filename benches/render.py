@@ -99,9 +99,10 @@ def summary() -> str:
             ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
             ("Leases lost in one rolling restart, 300 clients sharing a password", "fleet-300", "fleets", {}, "lost_leases"),
             ("Imitated cloud zones: put at a follower, ms", "zones", "distances", {}, "Put at a follower, ms"),
-            ("Same zones: get at a follower during puts, ms", "zones", "distances", {},
+            ("Imitated cloud zones: get at a follower during puts, ms", "zones", "distances", {},
              "Steady gets at a follower beside puts, ms"),
-            ("Same zones: keep-alive at the leader, ms", "zones", "distances", {}, "Keep-alive at the leader, ms"),
+            ("Imitated cloud zones: keep-alive at the leader, ms", "zones", "distances", {},
+             "Keep-alive at the leader, ms"),
         ]])
 
 
@@ -273,6 +274,9 @@ def plot(runs: list[Run], x_field: str, y_field: str, x_title: str, title: str, 
 
 def render() -> dict[str, str]:
     """Returns the content of each file."""
+    # A table can omit a row, but the sentence on overload and the plots need all of their parts.
+    if missing := [part for part in ["go-3000", *SURGES.values(), *NODES] if part not in RESULTS]:
+        sys.exit(f"benches/results lacks these parts, so measure them: {' '.join(missing)}")
     block = re.compile(r"<!--([a-z-]+)-->.*?<!--end-->", re.S)
     pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/benchmarks.md")}
     if mismatches := set(BLOCKS) ^ {name for page in pages.values() for name in block.findall(page)}:
