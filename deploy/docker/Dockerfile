@@ -43,7 +43,7 @@ COPY --from=build /out/ /
 ENV KVD_IN_IMAGE=1
 WORKDIR /var/lib/kvd
 USER 65532:65532
-# The member's own client port. With other ports or with TLS, set KVCTL_ENDPOINTS, KVCTL_CACERT, …
+# The member's own client port. For another port or TLS, override the check and add --endpoints, --cacert, …
 # This command needs a quorum like `endpoint health`, but no login.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
   CMD ["kvctl", "auth", "status"]
