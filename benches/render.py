@@ -11,12 +11,12 @@ import math
 import re
 import sys
 from collections.abc import Callable, Iterable
-from pathlib import Path
+from functools import cache
 from statistics import median
 from typing import Any
 
-ROOT = Path(__file__).resolve().parent.parent
-RESULTS = {path.stem: json.loads(path.read_text()) for path in (ROOT / "benches/results").glob("*.json")}
+from measure import PARTS, ROOT
+
 SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
 NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
 SURGES = {"puts": "surge", "gets": "surge-get"}
@@ -29,10 +29,22 @@ Run = dict[str, Any]
 Row = list[str]
 
 
+@cache
+def read_result(part: str) -> dict[str, Any]:
+    name = f"benches/results/{part}.json"
+    try:
+        result: dict[str, Any] = json.loads((ROOT / name).read_bytes())
+    except (OSError, ValueError) as error:
+        sys.exit(f"cannot read {name}: {error}. Restore it, or measure that part again")
+    return result
+
+
 def select(part: str, section: str, **wanted: object) -> list[Run]:
     """Returns the runs with the wanted fields. It flattens their figures, and shortens `server` to kvd or etcd."""
+    if not read_result(part).get(section):
+        sys.exit(f"benches/results/{part}.json has no {section}: measure that part again")
     runs = []
-    for run in RESULTS[part][section] if part in RESULTS else []:
+    for run in read_result(part)[section]:
         run = run | run.get("measured", {}) | run.get("tally", {}) | dict(run.get("figures", []))
         run["server"] = run.get("server", "kvd").split()[0]
         if all(run[field] == value for field, value in wanted.items()):
@@ -66,7 +78,7 @@ def pair(runs: list[Run], field: str, unit: int = 1, summarise: Callable[[list[f
 
 def versions(parts: Iterable[str]) -> list[str]:
     """Returns the distinct versions of kvd, and then of etcd."""
-    results = [RESULTS[part] for part in parts]
+    results = [read_result(part) for part in parts]
     kvd = {f"kvd {result['label']}" for result in results}
     etcd = {f"etcd {version}" for result in results
             for version in re.findall(r"etcd: etcd Version: ([^;]+)", ";".join(result["versions"]))}
@@ -74,10 +86,7 @@ def versions(parts: Iterable[str]) -> list[str]:
 
 
 def table(header: str, rows: list[Row]) -> str:
-    """Omits the rows without results. The caption has the first row's versions, and a row with others says so."""
-    rows = [row for row in rows if row[0] in RESULTS]
-    if not rows:
-        return "\nNo results are recorded.\n"
+    """The caption has the first row's versions, and a row with others says so."""
     caption = versions([rows[0][0]])
     columns = header.count("|") + 1
     lines = [f"| {header} |", "|---" * columns + "|"]
@@ -115,13 +124,12 @@ def overload() -> str:
             if run["server"] == "kvd" and math.isclose(run["offered_per_second"], 3 * run["capacity"]):
                 shares.append(f"{run['timely_per_second'] / run['offered_per_second']:.0%} of {request}")
     if shares:
-        text += f", and at three times its capacity, a cluster answered {' and '.join(shares)} in time"
+        text += f", and at three times its capacity, a CPU-limited cluster answered {' and '.join(shares)} in time"
     return f"{text} ({', '.join(name for name in versions(['go-3000', *SURGES.values()]) if name.startswith('kvd'))})"
 
 
 def machines() -> str:
-    # The results without a label belong to memory.md.
-    return "; ".join(sorted({result["machine"] for result in RESULTS.values() if "label" in result}))
+    return "; ".join(sorted({read_result(part)["machine"] for part in PARTS}))
 
 
 def peak() -> str:
@@ -156,9 +164,9 @@ def distance(part: str) -> str:
 def nodes() -> str:
     rows = []
     for part in NODES:
-        if runs := select(part, "nodes"):
-            rows.append([part, number(runs[0]["nodes"]), pair(runs, "cpu_us"), pair(runs, "peak_mib"),
-                         pair(runs, "write_p99_ms", summarise=spread), pair(runs, "errors", summarise=spread)])
+        runs = select(part, "nodes")
+        rows.append([part, number(runs[0]["nodes"]), pair(runs, "cpu_us"), pair(runs, "peak_mib"),
+                     pair(runs, "write_p99_ms", summarise=spread), pair(runs, "errors", summarise=spread)])
     return table("Nodes | CPU µs per write | Peak MiB per member | Write p99, ms | Errors", rows)
 
 
@@ -274,9 +282,6 @@ def plot(runs: list[Run], x_field: str, y_field: str, x_title: str, title: str, 
 
 def render() -> dict[str, str]:
     """Returns the content of each file."""
-    # A table can omit a row, but the sentence on overload and the plots need all of their parts.
-    if missing := [part for part in ["go-3000", *SURGES.values(), *NODES] if part not in RESULTS]:
-        sys.exit(f"benches/results lacks these parts, so measure them: {' '.join(missing)}")
     block = re.compile(r"<!--([a-z-]+)-->.*?<!--end-->", re.S)
     pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/benchmarks.md")}
     if mismatches := set(BLOCKS) ^ {name for page in pages.values() for name in block.findall(page)}:
