@@ -28,6 +28,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("0.7.0-2c7d5ff", "encrypted", 1_359_456_914),
         ("0.8.0-02b6633", "plain", 863_584_325),
         ("0.8.0-02b6633", "encrypted", 4_149_200_209),
+        ("0.9.0-12d7205", "plain", 3_302_455_936),
+        ("0.9.0-12d7205", "encrypted", 3_368_326_904),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
