@@ -29,7 +29,7 @@ jobs:
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
-      - run: make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters" ETCD="$RUNNER_TEMP/etcd"
+      - run: make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters hogs" ETCD="$RUNNER_TEMP/etcd"
 
   cpus:
     strategy:
