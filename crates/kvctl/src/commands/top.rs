@@ -62,7 +62,13 @@ async fn redraw_until_quit(
         let overview = ClusterOverview::from_samples(&before, &sample);
         let refresh_at = std::time::Instant::now() + interval;
         loop {
-            terminal.draw(|frame| draw::draw(&overview, frame.area(), frame.buffer_mut()))?;
+            terminal.draw(|frame| {
+                draw::draw(&overview, frame.area(), frame.buffer_mut());
+                // The line below the summary is free.
+                if let Some(line) = frame.area().rows().nth(1) {
+                    frame.render_widget("Press q to quit.", line);
+                }
+            })?;
             let time_left = refresh_at.saturating_duration_since(std::time::Instant::now());
             match tasks::spawn_blocking(move || wait_for_key(time_left))
                 .await

@@ -112,8 +112,28 @@ impl ClusterOverview {
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
         overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+        overview.members.sort_by_key(|row| name_order(&row.name));
         overview.load = now.load.clone();
         overview
+    }
+}
+
+/// Sorts `m2` before `m10`.
+fn name_order(name: &str) -> (String, usize, String) {
+    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
+    (stem.to_owned(), name.len(), name.to_owned())
+}
+
+/// Returns the most calls of `method` that `top` itself adds to a member's counter between two samples.
+fn own_calls(method: &str) -> f64 {
+    match method {
+        "MemberList" => 1.0,
+        // A status request has its own connection and login. These calls race with the request for the
+        // metrics, so two can fall between the same samples.
+        "Status" | "Check" | "Authenticate" => 2.0,
+        // With these methods, only monitoring tools ask one member about another.
+        "Inspect" | "Relay" => f64::INFINITY,
+        _ => 0.0,
     }
 }
 
@@ -166,7 +186,7 @@ impl MemberSample {
             earlier.map(|metrics| metrics.sums_by_label(CALLS_STARTED_METRIC, METHOD_LABEL));
         for (method, count) in self.metrics.sums_by_label(CALLS_STARTED_METRIC, METHOD_LABEL) {
             let before = counts.as_ref().map(|counts| counts.get(&method).copied().unwrap_or(0.0));
-            let rate = rates.per_second(count, before);
+            let rate = rates.per_second(count - own_calls(&method), before);
             all += rate;
             *calls.entry(method).or_default() += rate;
         }
