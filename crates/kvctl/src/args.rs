@@ -8,7 +8,8 @@
 //!   their arguments
 //! - `parse`: turns words into a command, with cobra's messages; `matches`: runs clap for it
 //! - `environment`: flags from `KVCTL_*` and `ETCDCTL_*`; `profile`: flags from and for a profile
-//! - `surplus`: refuses words that a command would ignore; `single_dash`: finds long flags that lack a dash
+//! - `surplus`: refuses words that a command would ignore, and warns of such flags
+//! - `single_dash`: finds long flags that lack a dash
 //! - `help`: usage texts; `equivalents`: hints for other tools' commands; `suggest`: shell completion
 
 mod auth;

@@ -12,6 +12,7 @@ mod failure;
 mod go_text;
 mod print;
 mod profiles;
+mod revisions;
 mod v2;
 
 use std::ffi::OsString;

@@ -200,6 +200,7 @@ app/color: red
 1 key at revision 4
 $ kvctl cp app/color old/
 copied 1 key
+To take it back: kvctl revert old/color --undo=5 --exact --show-values=false --endpoints=URL
 $ kvctl history app
 Error: app: no changes
 To select the folder, end its name with a slash: app/
@@ -210,6 +211,7 @@ To select the folder, end its name with a slash: app/
 exit Some(1)
 $ kvctl mv app/ apps/
 moved 2 keys
+To take it back: kvctl revert app/ apps/ --undo=6 --show-values=false --endpoints=URL
 $ kvctl mv apps/ old/
 Error: old/ already exists, or another client changed a key: nothing was written
 Use --overwrite to replace existing keys.
@@ -224,7 +226,7 @@ Error: the file is empty: nothing was written
 `kvctl put old/color ''` stores an empty value, and `kvctl del old/color` removes the key.
 exit Some(1)
 "#;
-    assert_eq!(without_times(&transcript)?, expected);
+    assert_eq!(without_times(&transcript)?, expected.replace("URL", &shell.endpoints));
     let member = &cluster.members[0];
     printed::at(member, printed::command(&transcript, "kvctl put")?)?;
     assert_eq!(printed::at(member, "kvctl get old/color")?, "old/color\n\n");
@@ -461,6 +463,16 @@ async fn top_shows_members_and_for_whom_they_work() -> Result<()> {
     let (_, json) = line.split_once('\n').context("a line")?;
     let picture: serde_json::Value = serde_json::from_str(json)?;
     assert_eq!(picture["keys"], 5, "{picture}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn top_omits_its_own_calls_and_sorts_members_by_name() -> Result<()> {
+    let cluster = Cluster::start(3, &[]).await?;
+    let line = printed::at(&cluster.members[0], "kvctl top -w json")?;
+    let picture: serde_json::Value = serde_json::from_str(&line)?;
+    assert_eq!(picture["calls"], serde_json::json!([]), "{picture}");
+    assert_eq!([0, 1, 2].map(|index| &picture["members"][index]["name"]), ["m0", "m1", "m2"]);
     Ok(())
 }
 

@@ -67,7 +67,7 @@ fn apply(member: &Member, remedy: &str) -> Result<String> {
 }
 
 /// Returns the command lines in a section of the runbook, without `kvctl`.
-fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
+pub(super) fn runbook<const N: usize>(heading: &str) -> Result<[&'static str; N]> {
     let section = RUNBOOK.split("\n### ").find(|it| it.starts_with(heading));
     let lines = section.context("the section")?.lines();
     let commands: Vec<_> =

@@ -62,6 +62,10 @@ async fn logs_escape_special_characters() -> Result<()> {
     Ok(())
 }
 
+fn without_undo(text: &str) -> String {
+    text.split_inclusive('\n').filter(|line| !line.starts_with("To take it back: ")).collect()
+}
+
 #[tokio::test]
 async fn import_reads_the_json_of_etcdctl() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
@@ -84,7 +88,7 @@ async fn import_reads_the_json_of_etcdctl() -> Result<()> {
         Kvctl::of(member).code_and_text(&["del", "", "--prefix"])?;
         let arguments: Vec<&str> = ["import"].into_iter().chain(encoding).collect();
         let (_, text) = Kvctl::of(member).input(&input).code_and_text(&arguments)?;
-        assert_eq!(text, "3 written, 0 replaced, 0 already there\n", "{input}");
+        assert_eq!(without_undo(&text), "3 written, 0 replaced, 0 already there\n", "{input}");
         assert_eq!(member.kvctl(&["export"])?.stdout, exported, "{input}");
     }
     Ok(())
@@ -102,7 +106,7 @@ async fn import_decodes_the_values_of_a_consul_export() -> Result<()> {
     ]);
     let (_, text) = Kvctl::of(member).input(&format!("{export:#}")).code_and_text(&["import"])?;
     assert_eq!(
-        text,
+        without_undo(&text),
         "1 key had Consul flags, which kvd does not store: app/binary\n\
          4 written, 0 replaced, 0 already there\n"
     );

@@ -11,6 +11,7 @@ mod framing;
 mod hogs;
 mod http;
 mod kvctl;
+mod kvctl_accidents;
 mod kvctl_apply;
 mod kvctl_daily;
 mod kvctl_distance;

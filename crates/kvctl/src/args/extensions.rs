@@ -13,16 +13,17 @@ use super::common::{PositionalArgs, parse_decimal, parse_revision};
 use crate::failure::Failure;
 use crate::go_text::duration;
 use crate::profiles::Profile;
+use crate::revisions::Revisions;
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "history [options] <key>")]
+#[command(override_usage = "history [options] (<key> | --deleted [key])")]
 pub(crate) struct HistoryArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// Show what changed in each value instead of the whole value
     #[arg(long)]
     pub(crate) diff: bool,
-    /// List only deletions, one line per revision
+    /// List only deletions, one line per revision; without a key, those of the whole store
     #[arg(long)]
     pub(crate) deleted: bool,
     /// Maximum number of changes, newest first; 0 for all
@@ -122,16 +123,16 @@ pub(crate) struct DiffArgs {
 }
 
 #[derive(Args, Clone, Debug)]
-#[command(override_usage = "revert [options] (--to=<revision|time> | --undo=<revision>) [prefix]")]
+#[command(override_usage = "revert [options] (--to=<revision|time> | --undo=<revisions>) [prefix]")]
 pub(crate) struct RevertArgs {
     #[arg(hide = true)]
     pub(crate) words: Vec<OsString>,
     /// The revision to revert to, or a time such as 10m for ten minutes ago
     #[arg(long, value_name = "string", default_value = "", hide_default_value = true)]
     pub(crate) to: String,
-    /// Undo only the changes made in this revision, keeping all later changes; accepts several prefixes
-    #[arg(long, value_name = "int", value_parser = parse_revision)]
-    pub(crate) undo: Option<i64>,
+    /// Undo only these revisions, such as 42, 40-42,45 or @FILE, keeping all others; accepts several prefixes
+    #[arg(long, value_name = "string", value_parser = Revisions::parse)]
+    pub(crate) undo: Option<Revisions>,
     /// With --undo, write nothing and fail if a key cannot be taken back, or if the revision changed no key
     #[arg(long)]
     pub(crate) strict: bool,

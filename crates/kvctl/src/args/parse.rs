@@ -24,8 +24,8 @@ pub(crate) enum ParsedCommandLine {
     Help(String),
 }
 
-/// Parses the arguments after the program's name. Commands that contact a server also read the environment,
-/// and pass any warnings about it to `warn`.
+/// Parses the arguments after the program's name. Commands that contact a server also read the environment.
+/// Warnings about either go to `warn`.
 pub(crate) fn parse(
     words: &[OsString],
     environment: &Environment,
@@ -51,6 +51,7 @@ pub(crate) fn parse(
     if let Command::Revert(revert) = &command {
         surplus::check_revert_args(revert, words)?;
     }
+    surplus::flags::find_warnings(&root, words, &command).into_iter().for_each(&mut *warn);
     match command {
         Command::Help(topic) => {
             Ok(ParsedCommandLine::Help(help::help_text(&help::command_path(&root, &topic.words))))

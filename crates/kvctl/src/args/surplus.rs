@@ -4,6 +4,8 @@
 //!
 //! Differs from etcd: etcdctl ignores surplus arguments, so that example would store only `hello`.
 
+pub(super) mod flags;
+
 use std::ffi::OsString;
 
 use kvd_base::go::quote::quote;

@@ -298,14 +298,16 @@ const MIRROR_LONG_HELP: &str = "Replicates kvd to an etcd cluster with the same 
     $ kvctl mirror go-back etcd-1:2379,etcd-2:2379,etcd-3:2379\n";
 
 const HISTORY_LONG_HELP: &str = "Shows every change to a key since the last compaction, newest first.\n\n\
-    $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n";
+    $ kvctl history app/color\n$ kvctl history app/config --diff --limit=3\n\
+    $ kvctl history --deleted\n";
 
 const DIFF_LONG_HELP: &str = "Shows the keys under a prefix that differ between two revisions.\n\n\
     $ kvctl diff app/ --from=10m\n$ kvctl diff --from=120 --to=140 --keys-only\n";
 
 const REVERT_LONG_HELP: &str = "Reverts the keys under a prefix to their values at an earlier revision.\n\
     Shows the changes and asks for confirmation. Fails if another client changes a key in the meantime.\n\
-    Keys with a lease are skipped.\n\n\
+    Keys with a lease are skipped. Without a prefix, it reads every key, and needs permission to.\n\n\
+    $ kvctl revert --undo=42\n\
     $ kvctl revert app/ --to=10m\n\
     $ kvctl revert app/ --to=7d --only-deleted --from-backup=s3://backups/prod\n";
 

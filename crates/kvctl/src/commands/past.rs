@@ -6,6 +6,7 @@ pub(crate) mod history;
 pub(crate) mod hunks;
 mod later_writes;
 pub(crate) mod plan;
+pub(crate) mod receipt;
 pub(crate) mod replay;
 pub(crate) mod revert;
 pub(crate) mod times;

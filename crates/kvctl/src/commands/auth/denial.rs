@@ -11,7 +11,7 @@ use kvd_base::go::quote::quote;
 use kvd_client::{Client, Error};
 
 use super::model::ROOT_NAME;
-use crate::args::{Command, Globals};
+use crate::args::{Command, Globals, HistoryArgs, RevertArgs};
 use crate::commands::bytes;
 use crate::commands::session::{Identity, Session, client_cert_common_name};
 
@@ -83,6 +83,12 @@ fn describe_required_permission(command: &Command) -> String {
             Some(range) => format!("This command uses the keys under {}.\n", quote(&range.key)),
             None => String::new(),
         },
+        Command::History(HistoryArgs { words, .. }) | Command::Revert(RevertArgs { words, .. })
+            if words.is_empty() =>
+        {
+            "Without a prefix, this command reads every key: add a prefix that you may read.\n"
+                .to_owned()
+        }
         Command::Lease(_) => {
             "This command requires access to all keys that are attached to a lease.\n".to_owned()
         }

@@ -13,6 +13,7 @@ use kvd_client::{
 use super::pages::KeyPager;
 use crate::args::{CopyArgs, Globals};
 use crate::commands::output::{excerpt, print_key_summary, trailing_slash_hint};
+use crate::commands::past::receipt::Receipt;
 use crate::commands::progress;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
@@ -50,9 +51,14 @@ pub(crate) async fn copy(
     let job = CopyJob { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
     let batches = split_into_batches(&pairs);
     let mut unleased = Vec::new();
-    let outcome =
-        progress::with_spinner("writing the keys", job.run(client, &batches, &mut unleased)).await;
+    let mut receipt = Receipt::default();
+    let writing = job.run(client, &batches, &mut unleased, &mut receipt);
+    let outcome = progress::with_spinner("writing the keys", writing).await;
     print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
+    receipt.has_leases |= !unleased.is_empty();
+    let words: &[&[u8]] = if is_move { &[&from, &into] } else { &[&into] };
+    let span = if is_folder(&from) { "" } else { " --exact" };
+    receipt.print(words, span, outcome.as_ref().err(), globals);
     outcome?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
@@ -130,6 +136,7 @@ impl CopyJob<'_> {
         client: &Client,
         batches: &[&[KeyValue]],
         unleased: &mut Vec<Bytes>,
+        receipt: &mut Receipt,
     ) -> Outcome {
         let is_single_batch = batches.len() == 1;
         for (number, batch) in batches.iter().enumerate() {
@@ -153,6 +160,7 @@ impl CopyJob<'_> {
                 ))
             })?;
             for (pair, response) in batch.iter().zip(response.responses) {
+                receipt.has_leases |= pair.lease != 0;
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
                     unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
                 }
@@ -169,6 +177,7 @@ impl CopyJob<'_> {
                 let hint = "Use --overwrite to replace existing keys.\n";
                 return Err(Failure::error(message).with_details(hint));
             }
+            receipt.record(response.header);
         }
         if !self.is_move || is_single_batch {
             return Ok(());
@@ -186,6 +195,7 @@ impl CopyJob<'_> {
                     source keys were not deleted";
                 return Err(Failure::error(message));
             }
+            receipt.record(response.header);
         }
         Ok(())
     }

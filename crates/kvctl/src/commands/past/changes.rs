@@ -13,6 +13,7 @@ use similar::TextDiff;
 
 use super::from_backup::{Backup, ClusterConnection, FROM_BACKUP_FLAG_HINT};
 use super::hunks::diff_hunks;
+use super::replay::{read_matching_events, revision_of};
 use super::times::{EventTimes, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::KeyPager;
@@ -23,6 +24,7 @@ use crate::commands::progress;
 use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
+use crate::revisions::Revisions;
 
 /// Number of keys whose values are read at the same time.
 const CONCURRENT_READS_MAX: usize = 32;
@@ -42,8 +44,12 @@ pub(crate) struct Change {
 
 impl Change {
     pub(super) fn has_different_values(&self) -> bool {
-        self.before.as_ref().map(|kv| &kv.value) != self.after.as_ref().map(|kv| &kv.value)
+        values_differ(&self.before, &self.after)
     }
+}
+
+fn values_differ(a: &Option<KeyValue>, b: &Option<KeyValue>) -> bool {
+    a.as_ref().map(|kv| &kv.value) != b.as_ref().map(|kv| &kv.value)
 }
 
 /// The keys that differ between the revisions `from` and `to`.
@@ -116,38 +122,98 @@ pub(crate) async fn changes_since_backup(
     }
 }
 
-/// Returns the changes that one revision has made in `ranges`, which may overlap.
-pub(crate) async fn changes_in_revision(
+/// Returns the combined changes that `revisions` have made in `ranges`, which may overlap. If an unlisted
+/// revision has changed a key in between, only the changes after it count.
+pub(crate) async fn changes_in_revisions(
     client: &Client,
     backup: Option<&Backup>,
     ranges: &[KeyRange],
-    revision: i64,
+    revisions: &Revisions,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
-    let mut changes = Vec::new();
+    let mut all = BTreeMap::new();
     for range in ranges {
-        changes.extend(changes_in_range(client, backup, range, revision, to).await?.changes);
+        let mut changes = BTreeMap::<Bytes, Change>::new();
+        for mut change in changes_in_range(client, backup, range, revisions, to).await? {
+            if let Some(earlier) = changes.remove(&change.key)
+                && !values_differ(&earlier.after, &change.before)
+            {
+                change.before = earlier.before;
+            }
+            changes.insert(change.key.clone(), change);
+        }
+        all.extend(changes);
     }
-    changes.sort_by(|a, b| a.key.cmp(&b.key));
-    changes.dedup_by(|a, b| a.key == b.key);
-    Ok(RevisionDiff { changes, from: revision - 1, to: revision })
+    let changes = all.into_values().filter(Change::has_different_values).collect();
+    Ok(RevisionDiff { changes, from: revisions.first() - 1, to: revisions.last() })
 }
 
+/// Returns the changes of `revisions`, oldest first. A key may have several.
 async fn changes_in_range(
     client: &Client,
     backup: Option<&Backup>,
     range: &KeyRange,
-    revision: i64,
+    revisions: &Revisions,
+    to: &mut Streams<'_>,
+) -> Result<Vec<Change>, Failure> {
+    let Some(backup) = backup else {
+        if let [run] = revisions.runs() {
+            return Ok(compare_revisions(client, range, run.start() - 1, *run.end(), true)
+                .await?
+                .changes);
+        }
+        return progress::with_spinner(
+            "reading the history",
+            replay_changes(client, range, revisions),
+        )
+        .await;
+    };
+    let mut changes = Vec::new();
+    for run in revisions.runs() {
+        let from = (run.start() - 1).to_string();
+        changes.extend(
+            compare_in_backup(backup, range, &from, &run.end().to_string(), to).await?.changes,
+        );
+    }
+    Ok(changes)
+}
+
+/// Reads the changes from a watch, because a comparison would list the whole range twice for each run.
+async fn replay_changes(
+    client: &Client,
+    (first, end): &KeyRange,
+    revisions: &Revisions,
+) -> Result<Vec<Change>, Failure> {
+    // These reads fail if the history is compacted, or if it ends before the last revision.
+    for revision in [revisions.first() - 1, revisions.last()] {
+        client.get(first, GetOptions::new().keys_only().revision(revision)).await?;
+    }
+    let period = revisions.first()..=revisions.last();
+    let is_listed = |event: &Event| revisions.contains(revision_of(event));
+    let events =
+        read_matching_events(client, first, Span::Range(end.clone()), period, &is_listed).await?;
+    let reads = stream::iter(events).map(|event| async move {
+        let is_put = event.r#type() == EventType::Put;
+        let kv = event.kv.unwrap_or_default();
+        let before = match kv.version {
+            1 if is_put => None,
+            _ => Some(value_at(client, &kv.key, kv.mod_revision - 1).await?),
+        };
+        Ok(Change { key: kv.key.clone(), before, after: is_put.then_some(kv) })
+    });
+    reads.buffered(CONCURRENT_READS_MAX).try_collect().await
+}
+
+/// Compares the keys in a range at two points of a backup, each a revision or a time.
+pub(super) async fn compare_in_backup(
+    backup: &Backup,
+    range: &KeyRange,
+    from: &str,
+    until: &str,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
-    let Some(backup) = backup else {
-        return compare_revisions(client, range, revision - 1, revision, true).await;
-    };
-    let older = backup.read_range_at(&(revision - 1).to_string(), range.clone(), to).await?;
-    Ok(RevisionDiff::compare_values(
-        older,
-        backup.read_range_at(&revision.to_string(), range.clone(), to).await?,
-    ))
+    let older = backup.read_range_at(from, range.clone(), to).await?;
+    Ok(RevisionDiff::compare_values(older, backup.read_range_at(until, range.clone(), to).await?))
 }
 
 /// Compares two revisions without reading values: pairs with the same `mod_revision` are equal.
@@ -272,8 +338,7 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
     let mut remark = None;
     let difference = match backup {
         Some(backup) if !matches!(&args.to[..], "0" | "now") => {
-            let older = backup.read_range_at(&args.from, bounds.clone(), to).await?;
-            RevisionDiff::compare_values(older, backup.read_range_at(&args.to, bounds, to).await?)
+            compare_in_backup(&backup, &bounds, &args.from, &args.to, to).await?
         }
         Some(backup) => changes_since_backup(client, &backup, &bounds, &args.from, to).await?,
         None => {

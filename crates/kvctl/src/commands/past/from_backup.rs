@@ -279,7 +279,7 @@ async fn read_pairs_from_segments(
     Ok(pairs)
 }
 
-fn is_key_in_range(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
+pub(super) fn is_key_in_range(key: &Bytes, (first, end): &(Bytes, Bytes)) -> bool {
     match &end[..] {
         [] => key == first,
         [0] => key >= first,
@@ -349,10 +349,10 @@ pub(crate) fn with_backup_hint(failure: Failure) -> Failure {
     }
 }
 
-/// Scans the whole backup, and returns the changes to the keys that `is_wanted` selects.
+/// Scans the whole backup, and returns the changes that `is_wanted` selects.
 pub(crate) async fn read_changes(
     Backup { history, .. }: &Backup,
-    is_wanted: impl Fn(&[u8]) -> bool,
+    is_wanted: impl Fn(&[u8], EventType) -> bool,
     to: &mut Streams<'_>,
 ) -> Result<KeyHistory, Failure> {
     let ranges = history.planner.record_ranges();
@@ -375,7 +375,8 @@ pub(crate) async fn read_changes(
                     last = key.to_vec();
                     let kv = KeyValue::decode(value)
                         .map_err(|error| Failure::error(format!("a record is damaged: {error}")))?;
-                    if is_wanted(&kv.key) {
+                    let kind = if is_deletion(&key) { EventType::Delete } else { EventType::Put };
+                    if is_wanted(&kv.key, kind) {
                         events.push(record_to_event(&key, kv));
                     }
                 }

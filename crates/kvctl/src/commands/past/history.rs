@@ -1,15 +1,16 @@
 //! `history`: lists the changes to a key, or to all keys under a prefix that ends in `/`, newest first.
+//! With `--deleted`, it needs no key, and then lists the deletions in the whole store.
 
 use std::collections::HashMap;
 
 use kvd_base::amounts::size;
-use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue};
+use kvd_client::{Client, Error, Event, EventType, GetOptions, KeyValue, Span};
 use kvd_viewer::Viewer;
 use serde_json::json;
 
 use super::changes::{write_indented, write_value_diff};
 use super::from_backup::{self, Backup, ClusterConnection, KeyHistory};
-use super::replay::{key_or_prefix_span, read_past_events};
+use super::replay::{key_or_prefix_span, read_matching_events, read_past_events};
 use super::times::RevisionTimes;
 use crate::args::{Globals, HistoryArgs};
 use crate::commands::output::{
@@ -33,27 +34,39 @@ pub(crate) async fn history(
     args: &HistoryArgs,
     to: &mut Streams<'_>,
 ) -> Outcome {
-    let [key] = &args.words[..] else {
-        return Err(Failure::bad_args("history requires exactly one key"));
+    let key = match &args.words[..] {
+        [key] => bytes(key),
+        [] if args.deleted => Vec::new(),
+        _ => return Err(Failure::bad_args("history requires exactly one key, or --deleted")),
     };
+    let is_whole_store = key.is_empty() && args.deleted;
     let json = wants_json(globals)?;
-    let key = bytes(key);
     let viewer = args.view.viewer()?;
     let is_folder = key.ends_with(b"/");
+    let flags = args.backup.to_flags() + &globals.connection_flags;
+    let scope_note = if args.deleted { describe_scope(&key, &flags) } else { String::new() };
     let KeyHistory { events, compacted, times } =
         match Backup::open(&args.backup, ClusterConnection::Unopened(globals), to).await? {
             Some(backup) => {
-                let is_wanted =
-                    |candidate: &[u8]| candidate == key || is_folder && candidate.starts_with(&key);
+                let is_wanted = |candidate: &[u8], kind| {
+                    candidate == key
+                        || is_folder && candidate.starts_with(&key)
+                        || is_whole_store && kind == EventType::Delete
+                };
                 from_backup::read_changes(&backup, is_wanted, to).await?
             }
+            None if is_whole_store => {
+                fetch_all_deletions(&Session::open(globals, to).await?.client).await?
+            }
             None => {
-                fetch_changes_from_server(&Session::open(globals, to).await?.client, &key).await?
+                let client = &Session::open(globals, to).await?.client;
+                fetch_changes_from_server(client, &key, &scope_note).await?
             }
         };
     let count = usize::try_from(args.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     if args.deleted {
-        print_recent_deletions(&events, &times, count, json, to)?;
+        print_recent_deletions(&events, &times, count, json, &flags, to)?;
+        write!(to.err, "{scope_note}")?;
         notify_of_compaction(compacted, to)?;
         if compacted.is_some() && args.backup.from_backup.is_none() {
             notify(to, from_backup::FROM_BACKUP_FLAG_HINT.trim_end())?;
@@ -91,6 +104,7 @@ fn print_recent_deletions(
     times: &RevisionTimes,
     count: usize,
     json: bool,
+    flags: &str,
     to: &mut Streams<'_>,
 ) -> Outcome {
     let deletions = events.iter().filter(|event| event.r#type() == EventType::Delete);
@@ -110,7 +124,22 @@ fn print_recent_deletions(
             writeln!(to.out, "revision {revision}{time}: {}", summarize_keys(&keys, "deleted"))?;
         }
     }
-    notify(to, "`kvctl revert PREFIX --undo=REVISION` undoes one of these deletions.")
+    let hint = format!(
+        "`kvctl revert --undo=REVISION{flags}` undoes a whole revision.\n\
+         It reads every key, and needs permission to. To read and undo only a part, add a prefix."
+    );
+    notify(to, &hint)
+}
+
+/// Returns a line that says that there may be more deletions, or nothing for the whole store.
+fn describe_scope(key: &[u8], flags: &str) -> String {
+    if key.is_empty() {
+        return String::new();
+    }
+    format!(
+        "Only {} was examined. `kvctl history --deleted{flags}` lists the deletions in the whole store.\n",
+        key_excerpt(key)
+    )
 }
 
 fn notify_of_compaction(compacted: Option<i64>, to: &mut Streams<'_>) -> Outcome {
@@ -125,12 +154,29 @@ fn no_changes_error(key: &[u8], compacted: Option<i64>) -> Failure {
     Failure::error(format!("{}: no changes{since}", excerpt(key)))
 }
 
-async fn fetch_changes_from_server(client: &Client, key: &[u8]) -> Result<KeyHistory, Failure> {
+async fn fetch_all_deletions(client: &Client) -> Result<KeyHistory, Failure> {
+    let is_deletion = |event: &Event| event.r#type() == EventType::Delete;
+    let read =
+        |from| read_matching_events(client, b"", Span::Prefix, from..=i64::MAX, &is_deletion);
+    let _spinner = progress::elapsed_time_spinner("reading the history".to_owned());
+    let (events, compacted) = match read(1).await {
+        Err(Error::WatchCanceled { compact_revision: at @ 1.., .. }) => (read(at).await?, Some(at)),
+        events => (events?, None),
+    };
+    Ok(KeyHistory { events, compacted, times: RevisionTimes::fetch(client).await })
+}
+
+/// Fails if the key has no history, and adds `note` to that error.
+async fn fetch_changes_from_server(
+    client: &Client,
+    key: &[u8],
+    note: &str,
+) -> Result<KeyHistory, Failure> {
     let (events, compacted) =
         progress::with_spinner("reading the history", fetch_events(client, key)).await?;
     if events.is_empty() {
-        let failure =
-            no_changes_error(key, compacted).with_details(trailing_slash_hint(client, key).await);
+        let failure = no_changes_error(key, compacted)
+            .with_details(trailing_slash_hint(client, key).await + note);
         return Err(
             failure.append_details(compacted.map_or("", |_| from_backup::FROM_BACKUP_FLAG_HINT))
         );

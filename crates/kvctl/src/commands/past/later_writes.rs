@@ -30,7 +30,7 @@ pub(super) async fn warn(
     let from = deletions.from;
     let events = match backup {
         Some(backup) => {
-            read_changes(backup, |key| key.starts_with(prefix), to).await.map(|it| it.events)
+            read_changes(backup, |key, _| key.starts_with(prefix), to).await.map(|it| it.events)
         }
         None => {
             let reading = read_past_events(client, prefix, Span::Prefix, from + 1);
@@ -58,7 +58,7 @@ pub(super) async fn warn(
         format!("  `{command}` for {}", summarize_keys(keys, "deleted"))
     }));
     if let Some(more @ 1..) = revisions.len().checked_sub(LISTED_KEYS_MAX) {
-        lines.push(format!("  … and {more} more: see `kvctl history PREFIX --deleted`"));
+        lines.push(format!("  … and {more} more: see `kvctl history --deleted`"));
     }
     lines.push("--undo skips keys that exist, so delete an outdated value if you have restored it already.".into());
     lines

@@ -4,6 +4,7 @@
 //! request only once the watch has caught up, which serves as that mark. Older etcd versions answer at once,
 //! so for them the end is inferred from the batch sizes.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use kvd_client::{Client, Code, Error, Event, GetOptions, Span, Watch, WatchOptions, WatchStream};
@@ -30,9 +31,22 @@ pub(crate) async fn read_past_events(
     span: Span,
     from: i64,
 ) -> kvd_client::Result<Vec<Event>> {
+    read_matching_events(client, key, span, from..=i64::MAX, &|_| true).await
+}
+
+/// Returns the events that `is_wanted` selects, without holding the others in memory. Stops reading soon
+/// after the end of `revisions`, or at the current revision.
+pub(super) async fn read_matching_events(
+    client: &Client,
+    key: &[u8],
+    span: Span,
+    revisions: RangeInclusive<i64>,
+    is_wanted: &dyn Fn(&Event) -> bool,
+) -> kvd_client::Result<Vec<Event>> {
+    let (from, until) = revisions.into_inner();
     let (first_key, _) = span.clone().bounds(key.to_vec().into());
     let current = client.get(&first_key, GetOptions::new().keys_only()).await?;
-    let end = current.header.map_or(0, |header| header.revision);
+    let end = current.header.map_or(0, |header| header.revision).min(until);
     if from > end {
         return Ok(Vec::new());
     }
@@ -41,9 +55,9 @@ pub(crate) async fn read_past_events(
     let options = WatchOptions::new().span(span).revision(from);
     let watch = stream.watch(key, options).await?;
     if is_progress_early {
-        read_until_last_batch(client, &first_key, watch, end).await
+        read_until_last_batch(client, &first_key, watch, end, is_wanted).await
     } else {
-        read_until_progress_notify(client, &stream, watch, end).await
+        read_until_progress_notify(client, &stream, watch, end, is_wanted).await
     }
 }
 
@@ -71,6 +85,7 @@ async fn read_until_last_batch(
     key: &[u8],
     mut watch: Watch,
     end: i64,
+    is_wanted: &dyn Fn(&Event) -> bool,
 ) -> kvd_client::Result<Vec<Event>> {
     let mut events = Vec::new();
     loop {
@@ -88,23 +103,25 @@ async fn read_until_last_batch(
         let revisions = response.events.chunk_by(|a, b| revision_of(a) == revision_of(b)).count();
         let is_last =
             (1..ETCD_REVISIONS_PER_BATCH).contains(&revisions) && response.header.revision >= end;
-        events.extend(response.events);
-        if is_last || events.last().is_some_and(|last| revision_of(last) >= end) {
+        let has_end = response.events.last().is_some_and(|last| revision_of(last) >= end);
+        events.extend(response.events.into_iter().filter(is_wanted));
+        if is_last || has_end {
             return Ok(events);
         }
     }
 }
 
-fn revision_of(event: &Event) -> i64 {
+pub(super) fn revision_of(event: &Event) -> i64 {
     event.kv.as_ref().map_or(0, |kv| kv.mod_revision)
 }
 
-/// Reads events until the server reports progress up to the revision `end`.
+/// Reads events until the server reports progress up to the revision `end`, or sends a later event.
 async fn read_until_progress_notify(
     client: &Client,
     stream: &WatchStream,
     mut watch: Watch,
     end: i64,
+    is_wanted: &dyn Fn(&Event) -> bool,
 ) -> kvd_client::Result<Vec<Event>> {
     let mut events = Vec::new();
     let mut last_response_at = Instant::now();
@@ -114,10 +131,12 @@ async fn read_until_progress_notify(
         while let Ok(response) = timeout(PROGRESS_REQUEST_INTERVAL, watch.next()).await {
             let response = response?;
             last_response_at = Instant::now();
-            if response.is_progress_notify() && response.header.revision >= end {
+            let is_done = response.is_progress_notify() && response.header.revision >= end
+                || response.events.last().is_some_and(|last| revision_of(last) > end);
+            events.extend(response.events.into_iter().filter(is_wanted));
+            if is_done {
                 return Ok(events);
             }
-            events.extend(response.events);
         }
         if last_response_at.elapsed() > client.request_timeout() {
             return Err(Error::DeadlineExceeded);

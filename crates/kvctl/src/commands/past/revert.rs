@@ -1,4 +1,4 @@
-//! `revert`: restores the keys and values of an earlier revision, or undoes one revision.
+//! `revert`: restores the keys and values of an earlier revision, or undoes the listed revisions.
 //!
 //! Each key is written only if no other client has changed it since the revert was planned.
 //!
@@ -11,9 +11,10 @@ use kvd_base::escape::shell_word;
 use kvd_client::{Client, Span};
 
 use super::changes::{
-    Change, KeyRange, RevisionDiff, changes_in_revision, changes_since_backup, compare_revisions,
+    Change, KeyRange, RevisionDiff, changes_in_revisions, changes_since_backup, compare_in_backup,
+    compare_revisions,
 };
-use super::from_backup::{Backup, ClusterConnection};
+use super::from_backup::{Backup, ClusterConnection, is_key_in_range};
 use super::later_writes;
 use super::plan::{
     LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, revert_command, value_of,
@@ -27,6 +28,7 @@ use crate::commands::transfer::txn_limits::{DEFAULT_REQUEST_BYTES_MAX, exceeds_l
 use crate::commands::{Session, bytes, parse_prefix_argument};
 use crate::failure::{self, Failure, Outcome, is_unanswered};
 use crate::print::Streams;
+use crate::revisions::Revisions;
 
 /// Maximum number of keys in each transaction of a split revert. A server usually allows 128.
 const TXN_KEYS_MAX: usize = 100;
@@ -79,21 +81,28 @@ async fn plan_and_revert(
     let existing = if warnings.is_empty() { "" } else { "that existed then " };
     remarks.extend(warnings);
     let remarks: String = remarks.into_iter().map(|line| line + "\n").collect();
+    let what = if args.only_deleted { "was deleted" } else { "has changed" };
+    let nothing = format!("{existing}{what} {period}");
+    let unchanged = describe_unchanged_prefixes(&prefixes, &difference.changes, args, &nothing);
+    let scope = describe_scope(&prefixes, globals, args);
     if difference.changes.is_empty() {
-        let what = if args.only_deleted { "was deleted" } else { "has changed" };
         if args.strict {
             return Err(Failure::new(
                 failure::CONDITION_FAILED,
                 format!("nothing {what} {period}: check the cluster, the prefix and the revision"),
-            ));
+            )
+            .with_details(scope));
         }
-        writeln!(to.err, "{remarks}Nothing {existing}{what} {period}.")?;
+        write!(to.err, "{remarks}{unchanged}{scope}")?;
         return Ok(None);
     }
     let (superseded, undone) = take_later_changes(client, &mut difference, args, to).await?;
     let plan = make_plan(client, difference.changes, args.with_leases).await?;
-    if args.strict && !(superseded.is_empty() && plan.skipped.is_empty()) {
-        return refuse_partial_undo(&superseded, &plan, difference.to, &prefixes, &flags, to);
+    if let Some(revisions) = &args.undo
+        && args.strict
+        && !(superseded.is_empty() && plan.skipped.is_empty())
+    {
+        return refuse_partial_undo(&superseded, &plan, revisions, &prefixes, &flags, to);
     }
     let style = PlanStyle {
         action: &action,
@@ -102,7 +111,7 @@ async fn plan_and_revert(
         keys_max: LISTED_KEYS_MAX,
     };
     plan.print(&style, to)?;
-    write!(to.err, "{remarks}")?;
+    write!(to.err, "{remarks}{unchanged}{scope}")?;
     confirm_and_revert(client, plan, &undone, globals, args, to).await.map(Some)
 }
 
@@ -115,27 +124,99 @@ async fn read_difference(
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
     let prefix = &prefixes[0];
+    let until = args.until.unwrap_or_default();
     let ranges = Vec::from_iter(prefixes.iter().map(|word| key_range(word, args)));
-    match (args.undo, backup) {
+    match (&args.undo, backup) {
         // This is probably another cluster, in which the revision has changed nothing.
-        (Some(revision), None)
-            if args.strict && revision > current_revision(client, prefix).await? =>
+        (Some(revisions), None)
+            if args.strict && revisions.first() > current_revision(client, prefix).await? =>
         {
-            Ok(RevisionDiff { changes: Vec::new(), from: revision - 1, to: revision })
+            Ok(RevisionDiff {
+                changes: Vec::new(),
+                from: revisions.first() - 1,
+                to: revisions.last(),
+            })
         }
-        (Some(revision), _) => changes_in_revision(client, backup, &ranges, revision, to).await,
+        (Some(revisions), _) => changes_in_revisions(client, backup, &ranges, revisions, to).await,
+        (None, Some(backup)) if until > 0 => {
+            let difference =
+                compare_in_backup(backup, &ranges[0], &args.to, &until.to_string(), to).await?;
+            check_period(difference.from, until)?;
+            Ok(difference)
+        }
         (None, Some(backup)) => {
             changes_since_backup(client, backup, &ranges[0], &args.to, to).await
         }
         (None, None) => {
             let old_revision = resolve_past_revision(client, prefix, &args.to).await?;
-            let until = args.until.unwrap_or_default();
-            if (1..old_revision).contains(&until) {
-                return Err(Failure::bad_args("--until must not be earlier than --to"));
-            }
+            check_period(old_revision, until)?;
             compare_revisions(client, &ranges[0], old_revision, until, true).await
         }
     }
+}
+
+fn check_period(old_revision: i64, until: i64) -> Outcome {
+    if (1..old_revision).contains(&until) {
+        return Err(Failure::bad_args("--until must not be earlier than --to"));
+    }
+    Ok(())
+}
+
+/// Returns a line for each prefix without `changes`, which may be a typing error. `ending` completes the
+/// sentence that begins with "Nothing".
+fn describe_unchanged_prefixes(
+    prefixes: &[Vec<u8>],
+    changes: &[Change],
+    args: &RevertArgs,
+    ending: &str,
+) -> String {
+    let mut lines = String::new();
+    for prefix in prefixes {
+        let range = key_range(prefix, args);
+        if changes.iter().any(|change| is_key_in_range(&change.key, &range)) {
+            continue;
+        }
+        let name = key_excerpt(prefix);
+        lines += &match &args.range_end {
+            Some(_) => format!("Nothing in this range {ending}.\n"),
+            None if prefix.is_empty() => format!("Nothing {ending}.\n"),
+            None if args.exact => format!("Nothing with the key {name} {ending}.\n"),
+            None => format!("Nothing under the prefix {name} {ending}.\n"),
+        };
+        if let Some(revisions) = &args.undo
+            && name.starts_with(|it: char| it.is_ascii_digit())
+            && Revisions::parse(&name).is_ok()
+        {
+            let list = revisions.to_list();
+            lines += &format!(
+                "If {name} is another revision to undo, write --undo={list},{name} instead.\n"
+            );
+        }
+    }
+    lines
+}
+
+/// Returns a line that says that `--undo` may leave changes to other keys, or nothing for the whole store.
+fn describe_scope(prefixes: &[Vec<u8>], globals: &Globals, args: &RevertArgs) -> String {
+    let Some(revisions) = &args.undo else { return String::new() };
+    let scope = match prefixes {
+        _ if args.range_end.is_some() => "this range was".to_owned(),
+        _ if prefixes.iter().any(Vec::is_empty) => return String::new(),
+        _ if args.exact => "the given keys were".to_owned(),
+        [prefix] => format!("the prefix {} was", key_excerpt(prefix)),
+        _ => "the given prefixes were".to_owned(),
+    };
+    let command = match revisions.runs() {
+        [run] => format!(
+            "run `kvctl diff --from={} --to={} --keys-only{}{}`",
+            run.start() - 1,
+            run.end(),
+            args.backup.to_flags(),
+            globals.connection_flags
+        ),
+        _ => "run this command without its prefixes and without --yes".to_owned(),
+    };
+    format!("Only {scope} examined. To see all changes of {}, {command}.\n", revisions.describe())
 }
 
 /// Returns the keys that an argument stands for. A tenant's permission need not cover a whole prefix.
@@ -157,8 +238,8 @@ fn describe_target(
     old_revision: i64,
     remarks: &mut Vec<String>,
 ) -> Result<(String, String), Failure> {
-    if let Some(revision) = args.undo {
-        return Ok((format!("at revision {revision}"), format!("Undoing revision {revision}")));
+    if let Some(revisions) = args.undo.as_ref().map(Revisions::describe) {
+        return Ok((format!("at {revisions}"), format!("Undoing {revisions}")));
     }
     remarks.extend(
         HistoryPoint::from_argument(&args.to)?.explain_time_argument(&args.to, old_revision),
@@ -190,11 +271,9 @@ async fn take_later_changes(
     }
     let changes = difference.take_overwritten_changes(client).await?;
     // A key that has its old value under another lease will not stay restored.
-    let (superseded, undone): (Vec<_>, Vec<_>) = changes.into_iter().partition(|it| {
-        !(args.strict || args.until.is_some())
-            || it.has_different_values()
-            || lease_of(&it.before) != lease_of(&it.after)
-    });
+    let (superseded, undone): (Vec<_>, Vec<_>) = changes
+        .into_iter()
+        .partition(|it| it.has_different_values() || lease_of(&it.before) != lease_of(&it.after));
     if !undone.is_empty() {
         writeln!(to.err, "Already restored: {}.", counted(undone.len() as u64, "key"))?;
     }
@@ -207,11 +286,11 @@ async fn take_later_changes(
     Ok(Default::default())
 }
 
-/// Lists the keys that prevent a complete undo of `revision`, and fails with the alternatives.
+/// Lists the keys that prevent a complete undo of `revisions`, and fails with the alternatives.
 fn refuse_partial_undo<T>(
     superseded: &[Change],
     plan: &Plan,
-    revision: i64,
+    revisions: &Revisions,
     prefixes: &[Vec<u8>],
     flags: &str,
     to: &mut Streams<'_>,
@@ -226,33 +305,34 @@ fn refuse_partial_undo<T>(
         format!("{}: {reason}", key_excerpt(key))
     })?;
     let rewinds = prefixes.iter().map(|prefix| {
-        format!("`{}`", revert_command(&[prefix], &format!("--to={}{flags}", revision - 1)))
+        format!(
+            "`{}`",
+            revert_command(&[prefix], &format!("--to={}{flags}", revisions.first() - 1))
+        )
     });
     let message =
-        format!("revision {revision} cannot be undone completely, so nothing was written");
+        format!("{} cannot be undone completely, so nothing was written", revisions.describe());
     Err(Failure::new(failure::CONDITION_FAILED, message).with_details(format!(
         "Undo the later changes first, or choose an alternative:\n  \
          To take back all later changes too, including those to other keys: {}\n  \
          To leave the listed keys as they are, and undo the rest: `{}`\n",
         Vec::from_iter(rewinds).join(" and "),
-        revert_command(prefixes, &format!("--undo={revision}{flags}"))
+        revert_command(prefixes, &format!("--undo={}{flags}", revisions.to_list()))
     )))
 }
 
 fn check_to_and_undo_flags(args: &RevertArgs) -> Outcome {
-    Err(Failure::bad_args(match (args.undo, args.to.is_empty()) {
+    Err(Failure::bad_args(match (args.undo.as_ref().map(Revisions::first), args.to.is_empty()) {
         (None, true) => {
             "revert needs --to=REVISION or --to=TIME, such as 10m, or --undo=REVISION; `kvctl history KEY` \
              lists both"
         }
         (Some(_), false) => {
-            "use either --to, which reverts to a revision, or --undo, which undoes a single revision"
+            "use either --to, which reverts to a revision, or --undo, which undoes only the listed revisions"
         }
         (Some(..2), _) => "--undo needs the revision of a write; `kvctl history KEY` lists them",
         (None, _) if args.strict => "--strict requires --undo",
-        _ if args.until.is_some() && (args.undo.is_some() || args.backup.from_backup.is_some()) => {
-            "--until cannot be combined with --undo or --from-backup"
-        }
+        (Some(_), _) if args.until.is_some() => "--until cannot be combined with --undo",
         _ if args.exact && (args.words.is_empty() || args.words.iter().any(|it| it.is_empty())) => {
             "--exact requires a key that is not empty"
         }

@@ -60,7 +60,8 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
     if let Some(first) = changes.first() {
         let remedy = import_advice(globals, args, path) + &large_value_remark(&changes);
         check_key_count(&session.client, &first.key, changes.len(), &remedy).await?;
-        let scope = undo_scope(&session.client, &prefix, &changes).await?;
+        let changed_keys = Vec::from_iter(changes.iter().map(|change| &change.key[..]));
+        let scope = undo_scope(&session.client, &prefix, &changed_keys).await?;
         if scope.is_none() {
             notify(
                 "Warning: you cannot undo this change, because you may read no printable prefix of a key.",
@@ -76,7 +77,7 @@ pub(crate) async fn apply(globals: &Globals, args: &ApplyArgs, to: &mut Streams<
             let client = confirm_and_connect(&session, globals, args.yes, &keys, to)?;
             let new_revision = write(&client, &changes, &remedy).await?;
             let lead = if scope.is_some() { "To" } else { "An administrator can" };
-            let (words, span) = scope.unwrap_or_else(|| (vec![common_prefix(&changes)], ""));
+            let (words, span) = scope.unwrap_or_else(|| (vec![common_prefix(&changed_keys)], ""));
             let flags = format!(
                 "--undo={new_revision}{span} --strict --show-values=false{}",
                 globals.connection_flags

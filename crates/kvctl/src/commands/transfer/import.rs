@@ -11,6 +11,7 @@ use std::path::Path;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_base::amounts::{counted, size};
+use kvd_client::pb::ResponseHeader;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
@@ -19,9 +20,11 @@ use super::directory::Directory;
 use super::input_limits::{InputLimits, check_first_line};
 use super::records::{Record, RecordReader, invalid_line_failure};
 use super::txn_limits::is_too_large;
+use super::undo_scope::{common_prefix, undo_scope};
 use crate::args::{Globals, ImportArgs};
 use crate::commands::Session;
 use crate::commands::output::{confirm, excerpt, key_excerpt, print_key_summary};
+use crate::commands::past::receipt::Receipt;
 use crate::commands::progress;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
@@ -30,9 +33,8 @@ const CONCURRENT_WRITES_MAX: usize = 64;
 
 /// The result of importing one key.
 enum WriteOutcome {
-    /// The key did not exist and was written. If its lease had to be dropped, this holds the key, so that the
-    /// user can be warned.
-    New(Option<Vec<u8>>),
+    /// The key did not exist and was written.
+    New(Record, Option<ResponseHeader>),
     Same,
     /// The key exists with a different value, which was kept.
     Conflict(Record),
@@ -43,6 +45,9 @@ enum WriteOutcome {
 struct ImportCounts {
     /// True once a request that may write a key has been started.
     has_sent_keys: bool,
+    /// The keys that were written, and their revisions.
+    written: Vec<Vec<u8>>,
+    receipt: Receipt,
     new: u64,
     same: u64,
     /// Pairs whose keys already exist with a different value.
@@ -60,9 +65,11 @@ struct ImportCounts {
 impl ImportCounts {
     fn add(&mut self, written: WriteOutcome) {
         match written {
-            WriteOutcome::New(unleased) => {
+            WriteOutcome::New(pair, header) => {
                 self.new += 1;
-                self.unleased.extend(unleased);
+                self.unleased.extend(pair.has_dropped_lease.then(|| pair.key.clone()));
+                self.written.push(pair.key);
+                self.receipt.record(header);
             }
             WriteOutcome::Same => self.same += 1,
             WriteOutcome::Conflict(pair) => self.conflicts.push(pair),
@@ -77,19 +84,40 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let mut tally = ImportCounts::default();
-    if let Err(failure) = write_absent_keys(client, input, &mut tally).await {
+    let outcome = write_keys(client, input, &mut tally, globals, args, to).await;
+    let keys = Vec::from_iter(tally.written.iter().map(Vec::as_slice));
+    let prefix = args.prefix();
+    // If the cluster does not answer, the common prefix suits every user who may read it.
+    let scope = undo_scope(client, &prefix, &keys).await.ok().flatten();
+    let (words, span) = scope.unwrap_or_else(|| (vec![common_prefix(&keys)], ""));
+    tally.receipt.print(&words, span, outcome.as_ref().err(), globals);
+    let replaced = outcome?;
+    writeln!(to.err, "{} written, {replaced} replaced, {} already there", tally.new, tally.same)?;
+    Ok(())
+}
+
+/// Writes the new keys, and then replaces the others if the user agrees. Returns the number of replaced keys.
+async fn write_keys(
+    client: &Client,
+    input: Input,
+    tally: &mut ImportCounts,
+    globals: &Globals,
+    args: &ImportArgs,
+    to: &mut Streams<'_>,
+) -> Result<usize, Failure> {
+    if let Err(failure) = write_absent_keys(client, input, tally).await {
         return Err(if tally.has_sent_keys { stopped_half_way(failure) } else { failure });
     }
-    let ImportCounts { new, same, conflicts, expired, unleased, flagged, permanent, .. } = tally;
+    let conflicts = std::mem::take(&mut tally.conflicts);
+    let ImportCounts { new, same, expired, unleased, flagged, permanent, .. } = &*tally;
     print_key_summary(
         to,
-        &expired,
+        expired,
         "skipped, because the lease had already expired at the time of the export",
     )?;
-    print_key_summary(to, &unleased, "had a lease without \"ttl\", and will not expire")?;
-    print_key_summary(to, &flagged, "had Consul flags, which kvd does not store")?;
-    print_key_summary(to, &permanent, "had \"ttl\" without \"lease\", and will not expire")?;
-    let replaced = conflicts.len();
+    print_key_summary(to, unleased, "had a lease without \"ttl\", and will not expire")?;
+    print_key_summary(to, flagged, "had Consul flags, which kvd does not store")?;
+    print_key_summary(to, permanent, "had \"ttl\" without \"lease\", and will not expire")?;
     if !conflicts.is_empty() {
         let keys = counted(conflicts.len() as u64, "key");
         let examples =
@@ -98,7 +126,7 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             "import is for bulk copies: it writes key by key, and has already written {}, whatever you \
              answer. To change settings all at once, use `kvctl apply`.\n\
              Found {keys} with a different value, such as {examples}. Overwrite?",
-            counted(new, "new key")
+            counted(*new, "new key")
         );
         if !args.overwrite && !confirm(&globals.prompt_with_profile(&question), to)? {
             writeln!(to.err, "{new} written, {same} already there")?;
@@ -108,11 +136,11 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
             return Err(Failure::error(message));
         }
     }
-    let unleased =
-        overwrite(client, &conflicts).await.map_err(|error| stopped_half_way(error.into()))?;
+    let unleased = overwrite(client, &conflicts, tally)
+        .await
+        .map_err(|error| stopped_half_way(error.into()))?;
     print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
-    writeln!(to.err, "{new} written, {replaced} replaced, {same} already there")?;
-    Ok(())
+    Ok(conflicts.len())
 }
 
 fn stopped_half_way(failure: Failure) -> Failure {
@@ -213,21 +241,28 @@ async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut Import
 }
 
 /// Replaces existing keys, and returns those that lost their lease.
-async fn overwrite(client: &Client, pairs: &[Record]) -> kvd_client::Result<Vec<Vec<u8>>> {
+async fn overwrite(
+    client: &Client,
+    pairs: &[Record],
+    tally: &mut ImportCounts,
+) -> kvd_client::Result<Vec<Vec<u8>>> {
     let mut unleased = Vec::new();
     for batch in pairs.chunks(CONCURRENT_WRITES_MAX) {
         // Writes to the same key must stay in order.
         let keys: HashSet<_> = batch.iter().map(|pair| &pair.key).collect();
         let concurrency = if keys.len() == batch.len() { batch.len() } else { 1 };
-        let responses: Vec<_> = stream::iter(batch)
+        let mut responses = stream::iter(batch)
             .map(|pair| {
                 client.put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease).prev_kv())
             })
             .buffered(concurrency)
-            .try_collect()
-            .await?;
-        for (pair, response) in batch.iter().zip(responses) {
+            .zip(stream::iter(batch));
+        while let Some((response, pair)) = responses.next().await {
+            let response = response?;
             let had_lease = response.prev_kv.is_some_and(|kv| kv.lease != 0);
+            tally.written.push(pair.key.clone());
+            tally.receipt.record(response.header);
+            tally.receipt.has_leases |= had_lease || pair.lease != 0;
             if pair.has_dropped_lease || pair.lease == 0 && had_lease {
                 unleased.push(pair.key.clone());
             }
@@ -298,7 +333,7 @@ async fn write_if_absent(client: Client, pair: Record) -> Result<WriteOutcome, F
         response => response?,
     };
     if response.succeeded {
-        return Ok(WriteOutcome::New(pair.has_dropped_lease.then_some(pair.key)));
+        return Ok(WriteOutcome::New(pair, response.header));
     }
     let existing =
         match response.responses.into_iter().next().and_then(|response| response.response) {

@@ -1,4 +1,4 @@
-//! Chooses the prefixes for the undo that `apply` prints.
+//! Chooses the prefixes for the undo that `apply` and `import` print.
 //!
 //! `revert` lists every key under its prefixes, whereas a tenant may read only parts of the applied prefix.
 
@@ -7,35 +7,32 @@ use std::collections::HashSet;
 use kvd_base::escape::is_special;
 use kvd_client::{Client, GetOptions, WireError};
 
-use crate::commands::past::changes::Change;
-
-/// Returns the arguments of a `revert` that the user may run for `changes`, and the flag that they need.
-/// Returns `None` if the user may read only single keys that cannot be printed.
+/// Returns the arguments of a `revert` that the user may run for the changed `keys`, and the flag that they
+/// need. Returns `None` if the user may read only single keys that cannot be printed.
 pub(super) async fn undo_scope<'k>(
     client: &Client,
     prefix: &'k [u8],
-    changes: &'k [Change],
+    keys: &[&'k [u8]],
 ) -> kvd_client::Result<Option<(Vec<&'k [u8]>, &'static str)>> {
-    if let Some(prefixes) = readable_prefixes(client, prefix, changes).await? {
+    if let Some(prefixes) = readable_prefixes(client, prefix, keys).await? {
         return Ok(Some((prefixes, "")));
     }
-    let keys = Vec::from_iter(changes.iter().map(|change| &change.key[..]));
     let are_printable = keys.iter().all(|key| printable_start(key) == *key);
-    Ok(are_printable.then_some((keys, " --exact")))
+    Ok(are_printable.then(|| (keys.to_vec(), " --exact")))
 }
 
-/// Returns prefixes that contain all `changes` and that the user may read. Returns `None` if there are none,
+/// Returns prefixes that contain all `keys` and that the user may read. Returns `None` if there are none,
 /// as with permissions for single keys.
 async fn readable_prefixes<'k>(
     client: &Client,
     prefix: &'k [u8],
-    changes: &'k [Change],
+    keys: &[&'k [u8]],
 ) -> kvd_client::Result<Option<Vec<&'k [u8]>>> {
-    let common = common_prefix(changes);
+    let common = common_prefix(keys);
     let widest = if prefix.is_empty() { common } else { prefix };
     let mut prefixes: Vec<&[u8]> = Vec::new();
     let mut tried_prefixes = HashSet::new();
-    'keys: for Change { key, .. } in changes {
+    'keys: for key in keys {
         if prefixes.iter().any(|prefix| key.starts_with(prefix)) {
             continue;
         }
@@ -63,9 +60,10 @@ async fn may_read(client: &Client, prefix: &[u8]) -> kvd_client::Result<bool> {
 }
 
 /// Returns the longest printable prefix of all changed keys.
-pub(super) fn common_prefix(changes: &[Change]) -> &[u8] {
-    let keys = changes.iter().map(|change| &change.key[..]);
-    keys.reduce(|prefix, key| &prefix[..prefix.iter().zip(key).take_while(|(a, b)| a == b).count()])
+pub(super) fn common_prefix<'k>(keys: &[&'k [u8]]) -> &'k [u8] {
+    keys.iter()
+        .copied()
+        .reduce(|prefix, key| &prefix[..prefix.iter().zip(key).take_while(|(a, b)| a == b).count()])
         .map(printable_start)
         .unwrap_or_default()
 }

@@ -1,0 +1,79 @@
+//! A set of revisions, which `revert --undo` reads and `cp`, `mv` and `import` print as `40-42,45`.
+
+use std::ops::RangeInclusive;
+
+use crate::args::parse_revision;
+
+/// At least one revision, as runs of consecutive revisions. The runs are in order, with gaps between them.
+#[derive(Clone, Debug)]
+pub(crate) struct Revisions(Vec<RangeInclusive<i64>>);
+
+impl Revisions {
+    /// Joins `ranges`, which may overlap. Returns `None` if there are none.
+    pub(crate) fn new(mut ranges: Vec<RangeInclusive<i64>>) -> Option<Revisions> {
+        ranges.sort_by_key(|range| *range.start());
+        ranges.dedup_by(|next, run| {
+            let is_joined = *next.start() - 1 <= *run.end();
+            if is_joined {
+                *run = *run.start()..=*next.end().max(run.end());
+            }
+            is_joined
+        });
+        (!ranges.is_empty()).then_some(Revisions(ranges))
+    }
+
+    /// Parses a list, or `@FILE` for a file that contains one.
+    pub(crate) fn parse(text: &str) -> Result<Revisions, String> {
+        let list = match text.strip_prefix('@') {
+            Some(path) => std::fs::read_to_string(path).map_err(|error| error.to_string())?,
+            None => text.to_owned(),
+        };
+        let ranges = list.trim().split(',').map(parse_range).collect::<Result<_, _>>()?;
+        Revisions::new(ranges).ok_or_else(|| "expected a revision".to_owned())
+    }
+
+    pub(crate) fn runs(&self) -> &[RangeInclusive<i64>] {
+        &self.0
+    }
+
+    pub(crate) fn first(&self) -> i64 {
+        *self.0[0].start()
+    }
+
+    pub(crate) fn last(&self) -> i64 {
+        *self.0[self.0.len() - 1].end()
+    }
+
+    pub(crate) fn contains(&self, revision: i64) -> bool {
+        let index = self.0.partition_point(|run| *run.end() < revision);
+        self.0.get(index).is_some_and(|run| run.contains(&revision))
+    }
+
+    /// Returns the text that [`Revisions::parse`] reads.
+    pub(crate) fn to_list(&self) -> String {
+        let runs = self.0.iter().map(|run| match (run.start(), run.end()) {
+            (first, last) if first == last => first.to_string(),
+            (first, last) => format!("{first}-{last}"),
+        });
+        Vec::from_iter(runs).join(",")
+    }
+
+    /// Returns a phrase for a message, such as `revision 42`.
+    pub(crate) fn describe(&self) -> String {
+        match (self.first(), self.last(), self.0.len()) {
+            (first, last, _) if first == last => format!("revision {first}"),
+            (.., ..=4) => format!("revisions {}", self.to_list()),
+            (first, last, _) => format!("the listed revisions from {first} to {last}"),
+        }
+    }
+}
+
+fn parse_range(text: &str) -> Result<RangeInclusive<i64>, String> {
+    let bounds = text.split_once('-').filter(|(first, _)| !first.is_empty());
+    let (first, last) = bounds.unwrap_or((text, text));
+    let range = parse_revision(first)?..=parse_revision(last)?;
+    if range.is_empty() {
+        return Err(format!("begin a range with its older revision: {last}-{first}"));
+    }
+    Ok(range)
+}
