@@ -192,7 +192,7 @@ const VIEW_SHORTCUTS = {
     ['j, k', 'next key, previous key'],
     ['n', 'new key'],
     ['e', 'edit'],
-    ['d', 'delete'],
+    ['d', 'delete the selected keys, or else the open one'],
     ['x', 'select keys to delete'],
     ['w', 'watch'],
     ['Ctrl Enter', 'review your edit'],

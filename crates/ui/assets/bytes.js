@@ -236,14 +236,15 @@ export function idToHex(decimal) {
   return BigInt.asUintN(64, BigInt(decimal || 0)).toString(16);
 }
 
-/** Formats a lease ID so that it cannot be taken for a time such as 60 or 1d. */
+/** Formats a lease ID as kvctl reads it. With its leading zeros, it cannot be taken for a time such as 60 or 1d. */
 export function leaseName(decimal) {
-  return `0x${idToHex(decimal)}`;
+  const id = BigInt(decimal || 0);
+  return id < 0n ? `-${leaseName(-id)}` : id.toString(16).padStart(16, '0');
 }
 
 /** Converts a hex ID to the gateway's format, signed like lease IDs. Throws if it is invalid. */
 export function hexToId(text) {
-  const digits = text.trim().replace(/^0x/i, '');
-  if (!/^[0-9a-fA-F]{1,16}$/.test(digits)) throw new Error('An ID must have 1 to 16 hex digits.');
-  return BigInt.asIntN(64, BigInt(`0x${digits}`)).toString();
+  const [, sign, digits] = /^(-?)(?:0x)?([0-9a-f]{1,16})$/i.exec(text.trim()) ?? [];
+  if (!digits) throw new Error('An ID must have 1 to 16 hex digits.');
+  return BigInt.asIntN(64, BigInt(`0x${digits}`) * (sign ? -1n : 1n)).toString();
 }

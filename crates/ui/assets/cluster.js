@@ -140,7 +140,7 @@ class ClusterView {
       ['Quorum', margin(spare, voters.length), spare < 0 ? 'bad' : spare === 0 && voters.length > 2 ? 'warn' : ''],
       ['Leader', leader ? leader.name || leader.id : 'none', leader ? '' : 'bad'],
       ['Alarms', cluster.alarms.length || 'none', cluster.alarms.length ? 'bad' : ''],
-      ['Revision', count(newest), ''],
+      ['Revision', newest, ''],
       ['Cluster', cluster.cluster_id, 'mono'],
     ];
     if (!api.port.gateway) facts.push(['Quotas and load', 'not checked on this port', '']);
@@ -379,7 +379,7 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
   const lag = whole ? 'complete' : `${duration(age)} behind`;
   const rows = [
     ['Destination', to, ''],
-    ['Newest', newest ? `revision ${count(newest.revision)}, ${lag}` : 'nothing yet', ''],
+    ['Newest', newest ? `revision ${newest.revision}, ${lag}` : 'nothing yet', ''],
     ['Restorable', since ? `since ${when(since)}` : `nothing: ${problem ?? 'not checked yet'}`, problem ? 'bad' : ''],
     ...gaps.map((gap) => ['Gap', `${when(gap.from)} to ${when(gap.until)}`, 'bad']),
     ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'passed' : proof.error}` : 'none yet', proof?.ok === false ? 'bad' : ''],

@@ -3,7 +3,7 @@
 
 import * as api from './api.js';
 import {
-  equal, escape, fromBase64, fromHex, hexToId, isReadable, leaseName, size, toBase64, toHex, toText, unescape, utf8,
+  equal, escape, fromBase64, fromHex, hexToId, idToHex, isReadable, leaseName, size, toBase64, toHex, toText, unescape, utf8,
 } from './bytes.js';
 import { button, confirm, duration, field, h, openDialog, problemBox, toast } from './dom.js';
 import { checkAccess } from './session.js';
@@ -38,7 +38,17 @@ export async function edit({ key = null, seen = null, value = new Uint8Array(0) 
 }
 
 function leaseOf(pair) {
-  return pair?.lease && pair.lease !== '0' ? leaseName(pair.lease) : '';
+  return pair?.lease && pair.lease !== '0' ? leaseInput(pair.lease) : '';
+}
+
+/** Formats a lease ID for the field that also accepts a time to live. */
+function leaseInput(decimal) {
+  return `0x${idToHex(decimal)}`;
+}
+
+/** Describes that field's valid content. */
+function describeLease(input) {
+  return secondsOf(input) ? duration(secondsOf(input)) : input && `lease ${leaseName(hexToId(input))}`;
 }
 
 /** Shows the form. If the user returns from the review, it has the previous input. */
@@ -98,8 +108,9 @@ function showForm(state) {
       if (state.key.length === 0) throw new Error('The key must not be empty.');
       state.value = read();
       state.lease = lease.value.trim();
-      if (/^0x/i.test(state.lease)) state.lease = leaseName(hexToId(state.lease));
-      else if (state.lease && !secondsOf(state.lease)) throw new Error('Enter a time to live such as 60, 10m or 1d, or a lease ID that begins with 0x.');
+      // No time to live has as many digits as an ID that was copied from another view or from kvctl.
+      if (/^(0x|-?[0-9a-f]{12,}$)/i.test(state.lease)) state.lease = leaseInput(hexToId(state.lease));
+      else if (state.lease && !secondsOf(state.lease)) throw new Error('Enter a time to live such as 60, 10m or 1d, or a lease ID. Put 0x before a short ID.');
       showReview(state);
     } catch (error) {
       problem.show(api.explain(error));
@@ -111,7 +122,7 @@ function showForm(state) {
     field('Key', name, seen ? null : 'Write bytes that cannot be typed as \\xNN, and a backslash as \\\\'),
     h('div', { class: 'row' }, forms, tidy, length),
     field('Value', area),
-    field('Time to live', lease, 'Seconds, or a time such as 10m, 2h or 1d, after which the key is deleted; or a lease ID that begins with 0x. Leave empty to keep the key.'),
+    field('Time to live', lease, 'Seconds, or a time such as 10m, 2h or 1d, after which the key is deleted; or a lease ID, with 0x before a short one. Leave empty to keep the key.'),
     problem.element,
     h('div', { class: 'actions' }, button('Cancel', () => dialog.close()), review),
   );
@@ -171,8 +182,8 @@ function showReview(state) {
   const sentence = seen
     ? `The value is written only if the key is still at revision ${seen.mod_revision}.`
     : 'The key is created only if it does not exist.';
-  const oldLease = leaseOf(seen);
-  const newLease = secondsOf(state.lease) ? duration(secondsOf(state.lease)) : state.lease;
+  const oldLease = describeLease(leaseOf(seen));
+  const newLease = describeLease(state.lease);
   const facts = [h('dt', {}, 'Key'), h('dd', { class: 'mono' }, escape(key))];
   facts.push(
     h('dt', {}, 'Size'),
@@ -229,7 +240,7 @@ async function write(state, problem, save) {
     await checkAccess('read', { key: state.key });
     const seconds = secondsOf(state.lease);
     // A second try uses the same lease.
-    if (seconds) state.lease = leaseName((await api.call('lease/grant', { TTL: String(seconds) })).ID);
+    if (seconds) state.lease = leaseInput((await api.call('lease/grant', { TTL: String(seconds) })).ID);
     const options = state.lease ? { lease: hexToId(state.lease) } : {};
     const answer = await api.compareAndSet(state.key, state.seen, state.value, options);
     if (answer.done) {

@@ -88,6 +88,6 @@ export function sizesView(entries, link, shortName, isPartial) {
       ),
     );
   }
-  const note = isPartial ? h('p', { class: 'muted' }, `Covers only the first ${plural(entries.length, 'name')}. To rank them all, run kvctl tree --by=size.`) : '';
+  const note = isPartial ? h('p', { class: 'muted' }, `Covers only the first ${plural(entries.length, 'name')}. To rank them all, run `, h('code', {}, 'kvctl tree --by=size'), '.') : '';
   return [h('h2', {}, 'Space used in this folder'), element, note];
 }

@@ -73,7 +73,7 @@ export function show(root, parameters, signal) {
       '/': () => view.search.focus(),
       n: () => view.create(),
       e: () => view.edit(),
-      d: () => view.remove(),
+      d: () => view.selection.remove() ?? view.remove(),
       r: () => view.reload(),
       w: () => view.watch(),
       j: () => view.step(1),
@@ -531,7 +531,7 @@ class KeysView {
   changed(key) {
     const next = link({ ...this.at, revision: '', key });
     this.loadList();
-    if (next === location.hash) this.loadKey();
+    if (next === link(this.at)) this.loadKey();
     else location.hash = next;
   }
 

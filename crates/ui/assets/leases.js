@@ -87,8 +87,9 @@ class LeasesView {
   }
 
   matching() {
-    const start = this.filter.value.trim().toLowerCase().replace(/^(0x)?0*/, '0x');
-    return this.ids.filter((id) => leaseName(id).startsWith(start));
+    const start = this.filter.value.trim().toLowerCase().replace(/^0x/, '');
+    const withoutZeros = (text) => text.replace(/^(-?)0*/, '$1');
+    return this.ids.filter((id) => withoutZeros(leaseName(id)).startsWith(withoutZeros(start)));
   }
 
   /** Adds the missing rows, and removes those of leases that have ended. */

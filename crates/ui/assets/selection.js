@@ -35,6 +35,8 @@ export function selectionView(list, remove) {
   return {
     element,
     clear: () => choose(false),
+    /** Offers to delete the chosen entries. Returns null if there are none. */
+    remove: () => (chosen().length ? remove(chosen()) : null),
     box(entry) {
       // The arrow keys and x select without a mouse, so Tab need not stop at every entry.
       const box = h('input', { type: 'checkbox', tabIndex: -1, title: 'Select (x)', 'aria-label': `Select ${escape(entry.name)}`, onchange: show });

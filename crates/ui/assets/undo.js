@@ -25,6 +25,7 @@ const NAMED_MAX = 3;
 const STORAGE_PREFIX = 'kvd.undo.';
 /** Stands for the endpoints in a command if kvctl cannot use the page's address. */
 const UNKNOWN_ENDPOINTS = 'CLIENT_URLS';
+const HIDE_VALUES = '--show-values=false';
 
 /**
  * A step gives `key`, which is in Base64, its value at the revision `from`, or deletes it if that is null. It
@@ -32,6 +33,7 @@ const UNKNOWN_ENDPOINTS = 'CLIENT_URLS';
  * @typedef {{ key: string, seen: string, from: string | null, value?: string }} Step
  * @typedef {{ name: Uint8Array, isFolder: boolean }} Entry
  * @typedef {{ revision: string, entries: Entry[], keys: number }} Deletion
+ * @typedef {{ command: string, note?: string }} Remedy
  */
 
 /** Returns the range of an entry, as requests name it. */
@@ -83,6 +85,7 @@ export function offerUndo(text, deletions) {
     check: () => checkDeletions(deletions),
     total: deletions.reduce((sum, { keys }) => sum + keys, 0),
     command: deletions.toReversed().flatMap(deletionCommands).join('\n'),
+    oldest: Number(deletions[0].revision) - 1,
     skipsExisting: true,
     summary: (keys) => `${keys} restored.${leased ? ` Skipped ${plural(leased, 'key')} with a lease.` : ''}`,
   });
@@ -118,6 +121,7 @@ export function undoPeriod(steps, range, from, until) {
     plan: async () => steps,
     total: steps.length,
     command: rangeCommand(range, `--to=${from} --until=${until}`),
+    oldest: Number(from),
     skipsExisting: false,
     summary: (keys) => `${keys} reverted to revision ${from}.`,
   }).run();
@@ -127,8 +131,8 @@ export function undoPeriod(steps, range, from, until) {
 export function showUnfinished() {
   withStorage((storage) => {
     for (const id of Object.keys(storage).filter((name) => name.startsWith(STORAGE_PREFIX))) {
-      const { left, command } = JSON.parse(storage.getItem(id));
-      showStopped(lastingToast(), id, `An undo stopped with up to ${left} left.`, command, []);
+      const { left, ...remedy } = JSON.parse(storage.getItem(id));
+      showStopped(lastingToast(), id, `An undo stopped with up to ${left} left.`, remedy, []);
     }
   });
 }
@@ -174,17 +178,23 @@ class Undo {
     } catch (error) {
       // A full quota has the same status as a rate limit.
       const reason = error.throttled ? error.message : api.explain(error);
-      const advice = error.compacted ? ' Only a continuous backup still has the values: see --from-backup.' : '';
-      const text = `The undo stopped with ${this.isUnsure ? 'up to ' : ''}${this.left()} left. ${reason}${advice}`;
+      const remedy = error.compacted ? await remedyFromBackup(this.task) : { command: this.task.command };
+      this.remember(remedy);
+      const text = `The undo stopped with ${this.isUnsure ? 'up to ' : ''}${this.left()} left. ${reason}`;
       const mayPass = error instanceof api.ApiError && !error.compacted;
-      showStopped(this.notice, this.id, text, this.task.command, mayPass ? [button('Continue', () => this.run())] : []);
+      showStopped(this.notice, this.id, text, remedy, mayPass ? [button('Continue', () => this.run())] : []);
     }
     removeEventListener('beforeunload', askBeforeLeaving);
     document.dispatchEvent(new Event('keys-restored'));
   }
 
+  /** @param {Remedy} remedy */
+  remember(remedy) {
+    withStorage((storage) => storage.setItem(this.id, JSON.stringify({ left: this.left(), ...remedy })));
+  }
+
   showProgress() {
-    withStorage((storage) => storage.setItem(this.id, JSON.stringify({ left: this.left(), command: this.task.command })));
+    this.remember({ command: this.task.command });
     const value = this.total - (this.steps?.length ?? this.total);
     this.notice.show('info', [`Undoing: ${this.left()} left…`, h('progress', { max: this.total, value, 'aria-label': 'Undo' })]);
   }
@@ -254,13 +264,34 @@ function isResultOf(step, pair) {
   return pair ? (pair.value ?? '') === step.value && (pair.lease ?? '0') === '0' : step.from === null;
 }
 
-function showStopped(notice, id, text, command, actions) {
+/**
+ * Returns the way to finish an undo whose history is compacted. `oldest` is the first revision that it reads.
+ * @returns {Promise<Remedy>}
+ */
+async function remedyFromBackup({ command, oldest }) {
+  const backup = await api.getJson('v1/backup').catch(() => null);
+  const impossible = (reason) => ({ command: '', note: `No command can finish it, because ${reason}. An earlier snapshot may contain the values.` });
+  if (backup && !backup.enabled) return impossible('this member has no continuous backup');
+  const isInGap = backup?.gaps?.some((gap) => gap.first_revision <= oldest && oldest <= gap.last_revision);
+  if (isInGap || backup?.ranges?.[0]?.first_revision > oldest) return impossible(`the continuous backup lacks revision ${oldest}`);
+  if (!command) return impossible('the range contains a zero byte');
+  const source = backup?.to ? shellWord(backup.to) : 'BACKUP_URL';
+  const flags = ` --from-backup=${source}${backup?.key ? ' --backup-key-file=KEY_FILE' : ''}`;
+  const needs = backup?.to ? 'The command needs access to the backup.' : "Replace BACKUP_URL with the URL from kvd's --backup-to.";
+  return {
+    command: command.replaceAll(` ${HIDE_VALUES}`, (flag) => flags + flag),
+    note: `Only a continuous backup still has the values. ${needs}${backup?.key ? " Replace KEY_FILE with the backup's key file." : ''}`,
+  };
+}
+
+/** @param {Remedy} remedy */
+function showStopped(notice, id, text, { command, note }, actions) {
   const certificates = location.protocol === 'https:' ? ' with your TLS flags' : '';
   const replacing = command.includes(`=${UNKNOWN_ENDPOINTS}`) ? `replace ${UNKNOWN_ENDPOINTS} with this cluster's endpoints, and ` : '';
   const advice = command
     ? [h('p', {}, `To finish it, ${replacing}run this${certificates}:`), h('pre', { class: 'mono block' }, `${command}\n`)]
-    : h('p', {}, 'To finish it, compare the keys again.');
-  notice.show('error', [text, advice], actions, () => withStorage((storage) => storage.removeItem(id)));
+    : !note && h('p', {}, 'To finish it, compare the keys again.');
+  notice.show('error', [text, note && ` ${note}`, advice], actions, () => withStorage((storage) => storage.removeItem(id)));
 }
 
 /** @param {(storage: Storage) => void} work */
@@ -306,7 +337,7 @@ function revertCommand(prefixes, target) {
   const words = prefixes.filter((prefix) => prefix.length).map(shellWord);
   // An endpoint cannot have a path, and a proxy's root may lead to another cluster.
   const endpoint = new URL('../', location.href).pathname === '/' ? location.origin : UNKNOWN_ENDPOINTS;
-  const flags = [target, '--show-values=false', `--endpoints=${shellWord(endpoint)}`];
+  const flags = [target, HIDE_VALUES, `--endpoints=${shellWord(endpoint)}`];
   if (session.user) flags.push(`--user=${shellWord(session.user)}`);
   const looksLikeFlag = prefixes.some((prefix) => escape(prefix).startsWith('-'));
   return ['kvctl revert', ...(looksLikeFlag ? [...flags, '--', ...words] : [...words, ...flags])].join(' ');

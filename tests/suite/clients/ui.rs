@@ -6,6 +6,7 @@
 mod certificates;
 mod keyboard;
 mod modules;
+mod pasting;
 mod ports;
 mod quotas;
 mod tenant;

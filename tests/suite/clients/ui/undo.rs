@@ -211,7 +211,7 @@ async fn the_button_writes_nothing_to_another_cluster_at_the_same_address() -> R
     Ok(())
 }
 
-async fn finishing_command(browser: &Browser) -> Result<String> {
+pub(super) async fn finishing_command(browser: &Browser) -> Result<String> {
     let command = browser.until("document.querySelector('#toasts pre')?.innerText.trim()").await?;
     Ok(format!("KVCTL_ENDPOINTS=unix:none {} --yes", command.as_str().context("a command")?))
 }
@@ -251,7 +251,7 @@ async fn a_single_key(browser: &Browser, client: &Client) -> Result<()> {
     client.lease_grant(900, 0x1d).await?;
     client.put("one", "second", PutOptions::new().lease(0x1d)).await?;
     browser.click(".detail .notice button", "Reload")?;
-    browser.until_shown("by lease 0x1d").await?;
+    browser.until_shown("by lease 000000000000001d").await?;
     for (version, input, seconds) in
         [(3, None, 900), (4, Some("1d"), 86_400), (5, Some("600"), 600)]
     {
