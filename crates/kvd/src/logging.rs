@@ -11,8 +11,10 @@
 
 mod layer;
 mod line;
+mod panics;
 mod rotate;
 mod writer;
 
 pub use layer::{FATAL, init, stopping};
+pub use panics::set_memory_limit;
 pub use writer::{Guard, print_fatal};

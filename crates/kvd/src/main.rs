@@ -66,6 +66,7 @@ fn start(
     deferred_logs: &[DeferredLog],
     reexec_result: io::Result<()>,
 ) -> ExitCode {
+    logging::set_memory_limit(kvd_setup::start::memory_limit(settings));
     let guard = match logging::init(&settings.log) {
         Ok(guard) => guard,
         Err(error) => {

@@ -216,7 +216,8 @@ pub fn wait_for_early_exclusion<'a>(
     })
 }
 
-fn memory_limit(settings: &Settings) -> u64 {
+/// Returns `--memory-limit` in bytes, or its default.
+pub fn memory_limit(settings: &Settings) -> u64 {
     match settings.member.memory_limit {
         0 => memory::default_limit(),
         limit => limit,

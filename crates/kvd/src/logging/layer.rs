@@ -11,6 +11,7 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use super::line::{Fields, Head};
+use super::panics;
 use super::writer::{Guard, Line, Priority, Queue, StartError, start};
 
 /// The target of the line that ends the process. It has the level `fatal` and is written with any
@@ -47,17 +48,7 @@ pub fn init(settings: &LogSettings) -> Result<Guard, StartError> {
     };
     // A second call, as in tests, keeps the first subscriber.
     let _already_set = tracing_subscriber::registry().with(layer).try_init();
-    std::panic::set_hook(Box::new(|panic| {
-        kvd_member::replica::health::count_panic();
-        let (file, line) = panic.location().map_or(("", 0), |at| (at.file(), at.line()));
-        let payload = panic.payload();
-        let text = payload
-            .downcast_ref::<&str>()
-            .copied()
-            .or(payload.downcast_ref::<String>().map(String::as_str));
-        let message = text.unwrap_or("unknown");
-        tracing::error!(target: FATAL, file, line, "panic: {message}");
-    }));
+    std::panic::set_hook(Box::new(panics::log));
     Ok(guard)
 }
 
@@ -121,6 +112,9 @@ impl Lines {
             Head { time: SystemTime::now(), level, file: metadata.file(), line: metadata.line() };
         let text = fields.finish(self.format, &head);
         self.queue.push(Line { priority, text }, fatal);
+        if fatal && std::thread::panicking() {
+            self.queue.flush_before_abort();
+        }
     }
 }
 

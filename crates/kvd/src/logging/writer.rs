@@ -4,19 +4,22 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::Duration;
 
 use kvd_setup::settings::{LogOutput, LogSettings};
 use thiserror::Error;
 
+use super::panics;
 use super::rotate::{Rotating, append};
 
 /// Most lines that wait for the outputs.
 const QUEUE_LINES_MAX: usize = 8192;
 /// Time limit for writing the last lines. A reader that is blocked must not keep the process alive.
 const LAST_LINES_WAIT: Duration = Duration::from_secs(1);
+/// Time limit for writing a line about a panic.
+const PANIC_LINE_WAIT: Duration = Duration::from_millis(100);
 
 /// A log file cannot be opened.
 #[derive(Debug, Error)]
@@ -67,6 +70,8 @@ pub fn print_fatal(reason: &str) {
 
 enum Message {
     Line(Line),
+    /// Asks the writer to drop the sender when it has written the earlier lines.
+    Flush(Sender<()>),
     End,
 }
 
@@ -76,6 +81,8 @@ pub(super) struct Queue {
     /// Number of lines in the queue.
     waiting: Arc<AtomicUsize>,
     dropped: AtomicU64,
+    /// Set when a flush has timed out, so that a blocked output delays at most one panic.
+    has_been_blocked: AtomicBool,
 }
 
 impl Queue {
@@ -90,6 +97,18 @@ impl Queue {
         let _closed = self.sender.send(Message::Line(line));
     }
 
+    /// Waits briefly until the queued lines are written. A panic in a destructor can abort the process as
+    /// soon as the panic hook returns.
+    pub(super) fn flush_before_abort(&self) {
+        let (pending, written) = channel();
+        if !self.has_been_blocked.load(Ordering::Relaxed)
+            && self.sender.send(Message::Flush(pending)).is_ok()
+            && written.recv_timeout(PANIC_LINE_WAIT) == Err(RecvTimeoutError::Timeout)
+        {
+            self.has_been_blocked.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the number of lines dropped since the last call.
     pub(super) fn take_dropped(&self) -> u64 {
         // The report needs a place in the queue.
@@ -102,7 +121,8 @@ impl Queue {
     }
 }
 
-/// Keeps the writer running. Dropping it waits up to a second for the last lines.
+/// Keeps the writer running. Dropping it waits for a pending backtrace, and then up to a second for the last
+/// lines.
 pub struct Guard {
     sender: Sender<Message>,
     /// Closed when the writer has ended.
@@ -111,6 +131,7 @@ pub struct Guard {
 
 impl Drop for Guard {
     fn drop(&mut self) {
+        panics::wait_for_backtrace();
         if self.sender.send(Message::End).is_ok() {
             let _closed_or_late = self.ended.recv_timeout(LAST_LINES_WAIT);
         }
@@ -165,8 +186,12 @@ pub(super) fn start(settings: &LogSettings) -> Result<(Queue, Guard), StartError
     let (sender, receiver) = channel();
     let (running, ended) = channel();
     let waiting = Arc::new(AtomicUsize::new(0));
-    let queue =
-        Queue { sender: sender.clone(), waiting: Arc::clone(&waiting), dropped: AtomicU64::new(0) };
+    let queue = Queue {
+        sender: sender.clone(),
+        waiting: Arc::clone(&waiting),
+        dropped: AtomicU64::new(0),
+        has_been_blocked: AtomicBool::new(false),
+    };
     std::thread::Builder::new()
         .name("kvd-log".into())
         .spawn(move || {
@@ -190,27 +215,32 @@ pub enum StartError {
 
 /// Writes lines until `End`. All waiting lines go out in one write.
 fn write_all(receiver: &Receiver<Message>, waiting: &AtomicUsize, mut outputs: Vec<Output>) {
-    while let Ok(Message::Line(line)) = receiver.recv() {
-        let mut bytes = line.text.len();
-        let mut batch = vec![line];
+    while let Ok(first) = receiver.recv() {
+        let mut bytes = 0;
+        let mut batch = Vec::new();
+        let mut flushes = Vec::new();
         let mut end = false;
-        while bytes < 1 << 20 && !end {
-            match receiver.try_recv() {
-                Ok(Message::Line(line)) => {
+        for message in std::iter::once(first).chain(receiver.try_iter()) {
+            match message {
+                Message::Line(line) => {
                     bytes += line.text.len();
                     batch.push(line);
                 }
-                Ok(Message::End) => end = true,
-                Err(_) => break,
+                Message::Flush(sender) => flushes.push(sender),
+                Message::End => end = true,
+            }
+            if end || bytes >= 1 << 20 {
+                break;
             }
         }
         waiting.fetch_sub(batch.len(), Ordering::Relaxed);
-        for output in &mut outputs {
+        for output in outputs.iter_mut().filter(|_| !batch.is_empty()) {
             let text = join(&batch, output.is_journal);
             // A log that cannot be written has no place to report that. As in etcd, the server
             // continues.
             let _lost = output.sink.write(text.as_bytes());
         }
+        drop(flushes);
         if end {
             return;
         }
