@@ -15,14 +15,16 @@ RUN cargo install --locked cargo-auditable@0.7.7
 WORKDIR /src
 COPY . .
 # /out is the image's file system: the programs, their etcd aliases, the licences, and directories that stay writable
-# for an unprivileged user when a volume is mounted on them.
+# for an unprivileged user when a volume is mounted on them. The programs keep their symbols, so that
+# backtraces and profiles name functions.
 RUN deploy/linux/notices /out/usr/share/doc/kvd && \
     cargo auditable build --profile dist --locked --bins && \
     install -d /out/usr/local/bin && \
     install -d -o 65532 -g 65532 /out/var/lib/kvd && \
     for names in kvd:etcd kvctl:etcdctl kvutl:etcdutl; do \
       program=${names%:*}; \
-      install -s "target/dist/$program" /out/usr/local/bin/ && \
+      install "target/dist/$program" /out/usr/local/bin/ && \
+        strip --strip-debug "/out/usr/local/bin/$program" && \
         ln -s "$program" "/out/usr/local/bin/${names#*:}" || exit 1; \
     done && \
     rm -r target

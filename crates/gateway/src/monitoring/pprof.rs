@@ -56,7 +56,7 @@ async fn index(State(login_checker): State<LoginChecker>, method: Method) -> Res
          resident memory: {} bytes, {} of them not backed by a file\n\
          \n\
          Go runtime profiles are not available: {}.\n\
-         `perf record -g -p PID` shows where this process spends its time.\n",
+         `perf record --call-graph dwarf -p PID` shows where this process spends its time.\n",
         stats.resident_bytes,
         stats.private_bytes,
         PROFILES.join(", ")
