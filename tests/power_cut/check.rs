@@ -70,7 +70,6 @@ pub async fn check(
     let process = Process::start(engine, &data_dir, ports, &log, None).await?;
     let recovered = content(&process, history, position, &mut random).await?;
     let after = go_on(&process, history, recovered.revision).await?;
-    ensure!(!process.log().contains("panicked"), "it panicked:\n{}", process.log());
     process.kill(None)?;
     if random.random_bool(0.5) {
         let process = Process::start(engine, &data_dir, ports, &log, None).await?;

@@ -10,6 +10,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_api::pb::etcdserverpb::{HashKvRequest, HashKvResponse};
 use kvd_tests::member::{READY, binary};
+use kvd_tests::panics::CheckedLogs;
 use kvd_tests::ports::Port;
 use rustix::process::{Pid, Signal, kill_process};
 use tonic::transport::{Channel, Endpoint};
@@ -36,6 +37,7 @@ pub struct Process {
     child: Child,
     client: u16,
     log: PathBuf,
+    _checked_logs: CheckedLogs,
 }
 
 /// Ports that the processes use one after another.
@@ -59,7 +61,8 @@ impl Process {
         log: &Path,
         tracing: Option<&Tracing>,
     ) -> Result<Process> {
-        let output = File::create(log)?;
+        let mut checked_logs = CheckedLogs::new("kvd");
+        let output = checked_logs.create(log)?;
         let mut command = Command::new(binary("kvd")?);
         let client_url = format!("http://127.0.0.1:{}", ports.client.number());
         let peer_url = format!("http://127.0.0.1:{}", ports.peer.number());
@@ -84,7 +87,12 @@ impl Process {
         }
         kvd_tests::cpus::imitate(&mut command, None)?;
         let child = command.spawn().context("starting kvd")?;
-        let mut process = Process { child, client: ports.client.number(), log: log.to_owned() };
+        let mut process = Process {
+            child,
+            client: ports.client.number(),
+            log: log.to_owned(),
+            _checked_logs: checked_logs,
+        };
         process.wait_ready().await?;
         Ok(process)
     }

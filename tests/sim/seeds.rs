@@ -49,12 +49,31 @@ struct Outcome {
     steps: String,
 }
 
+/// The panics of this process, which plays one seed.
+static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
+
+/// Makes each panic fail the run, even one that a member would survive. The engines are exempt: they panic at
+/// damage, and the store catches that.
+fn fail_at_panics() {
+    std::panic::set_hook(Box::new(|panic| {
+        eprintln!("{panic}");
+        let file = panic.location().map_or("", |it| it.file());
+        if !file.contains("/redb-") && !file.contains("/sled-") {
+            lock(&PANICS).push(panic.to_string());
+        }
+    }));
+}
+
 /// Plays the seed of this process, and ends the process.
 pub fn play(run: impl AsyncFnOnce(StdRng) -> Result<String>) -> Result<()> {
     let seed = env_number("KVD_SEED").context("KVD_SEED names the run")?;
     paths::listen();
+    fail_at_panics();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
-    let result = runtime.block_on(run(StdRng::seed_from_u64(seed)));
+    let mut result = runtime.block_on(run(StdRng::seed_from_u64(seed)));
+    if let Some(panic) = lock(&PANICS).first() {
+        result = Err(anyhow!("{panic}"));
+    }
     match &result {
         Ok(summary) => println!("summary: {summary}"),
         Err(error) => eprintln!("failed: {error:#}"),

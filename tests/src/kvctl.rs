@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::cluster::Cluster;
 use crate::member::{Member, binary};
+use crate::panics::CheckedOutput;
 use crate::process;
 
 /// The endpoints, flags and input with which a test runs `kvctl`. The default has none of them.
@@ -75,7 +76,7 @@ impl<'a> Kvctl<'a> {
         let mut command = self.command(arguments)?;
         match self.input {
             Some(input) => process::run_with(&mut command, input),
-            None => Ok(command.output()?),
+            None => Ok(command.checked_output()?),
         }
     }
 

@@ -5,6 +5,7 @@
 //! - [`member`]: one `kvd` process: start, kill, pause, logs.
 //! - [`kvctl`]: runs `kvctl`, and checks its exit status.
 //! - [`process`]: any other program with its log: `kvd` with unusual arguments, scripts.
+//! - [`panics`]: fails a test if one of its programs has panicked.
 //! - [`printed`]: the commands that errors and the manual print.
 //! - [`requests`]: requests that many suites send.
 //! - [`relay`]: a slow or partly broken network between members.
@@ -41,6 +42,7 @@ pub mod kvctl;
 pub mod linearizable;
 pub mod member;
 pub mod mirror;
+pub mod panics;
 pub mod pauses;
 pub mod pki;
 pub mod ports;

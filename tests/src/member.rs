@@ -1,7 +1,7 @@
 //! One `kvd` process.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -21,6 +21,7 @@ use crate::cpus;
 use crate::freshness;
 use crate::http;
 use crate::kvctl::Kvctl;
+use crate::panics::CheckedLogs;
 use crate::ports::Port;
 use crate::requests;
 use crate::secure::Identity;
@@ -89,7 +90,8 @@ pub fn copy_dir(from: &Path, to: &Path) -> Result<()> {
 
 /// A member: its folder, its ports and, while it runs, its process.
 ///
-/// Dropping it fails the test if one piece of work has kept its thread of consensus for very long.
+/// Dropping it fails the test if it has panicked, or if one piece of work has kept its thread of consensus
+/// for very long.
 #[derive(Debug)]
 pub struct Member {
     name: String,
@@ -110,6 +112,7 @@ pub struct Member {
     certs: Option<PathBuf>,
     child: Option<Child>,
     starts: usize,
+    logs: CheckedLogs,
 }
 
 impl Member {
@@ -132,6 +135,7 @@ impl Member {
             certs: None,
             child: None,
             starts: 0,
+            logs: CheckedLogs::new(name),
         })
     }
 
@@ -213,6 +217,12 @@ impl Member {
         self.variables.push((name.to_owned(), value.to_string()));
     }
 
+    /// Declares that the test provokes panics whose log line contains one of `texts`, such as
+    /// [`panics::IN_ENGINES`](crate::panics::IN_ENGINES). Applies to the latest process and to later ones.
+    pub fn allow_panics(&mut self, texts: &[&str]) {
+        self.logs.allow(texts);
+    }
+
     /// Runs `kvd` by another program from now on, such as `nsenter` with its arguments. That
     /// program must replace itself by `kvd`.
     pub fn run_under(&mut self, words: Vec<String>) {
@@ -253,7 +263,7 @@ impl Member {
     pub fn start(&mut self, initial_cluster: &str) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
         self.starts += 1;
-        let log = File::create(self.log_path())?;
+        let log = self.logs.create(&self.log_path())?;
         let mut words = self.under.iter().map(Into::into).collect::<Vec<_>>();
         let program = self.program.clone().map_or_else(|| binary("kvd"), Ok)?;
         words.push(program.into_os_string());

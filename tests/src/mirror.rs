@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 
 use crate::cluster::Cluster;
 use crate::kvctl::Kvctl;
+use crate::panics::CheckedOutput;
 use crate::process::Process;
 use crate::programs::etcd;
 
@@ -27,7 +28,7 @@ pub fn restore_etcd(kvd: &Cluster, size: usize, arguments: &[&str]) -> Result<Cl
             .args(["--initial-advertise-peer-urls", &member.peer_url()])
             .arg("--data-dir")
             .arg(member.data_dir())
-            .output()?;
+            .checked_output()?;
         ensure!(output.status.success(), "{output:?}");
     }
     Ok(cluster)

@@ -1,6 +1,6 @@
 //! Any program with a log: `kvd` with unusual arguments, scripts.
 
-use std::fs::{self, File};
+use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
@@ -10,20 +10,25 @@ use anyhow::{Context, Result, bail, ensure};
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::member::binary;
+use crate::panics::{self, CheckedLogs};
 use crate::wait;
 
 /// A process with its own process group. Its standard output and error go to a file.
+///
+/// Dropping it fails the test if that file reports a panic.
 #[derive(Debug)]
 pub struct Process {
     child: Child,
     log: PathBuf,
+    _checked_logs: CheckedLogs,
 }
 
 impl Process {
     /// Starts `command` in `folder`. Its log there is called `name`.
     pub fn start(mut command: Command, folder: &Path, name: &str) -> Result<Process> {
         let path = folder.join(name);
-        let log = File::create(&path)?;
+        let mut checked_logs = CheckedLogs::new(&format!("{command:?}"));
+        let log = checked_logs.create(&path)?;
         let child = command
             .env_remove("KVCTL_BIN")
             .current_dir(folder)
@@ -33,7 +38,7 @@ impl Process {
             .process_group(0)
             .spawn()
             .with_context(|| format!("starting {command:?}"))?;
-        Ok(Process { child, log: path })
+        Ok(Process { child, log: path, _checked_logs: checked_logs })
     }
 
     /// Returns the process's output so far.
@@ -99,7 +104,7 @@ pub fn kvd(arguments: &[&str]) -> Result<Command> {
     Ok(command)
 }
 
-/// Runs a command to its end with `input` on its standard input.
+/// Runs a command to its end with `input` on its standard input. Fails the test if it reports a panic.
 pub fn run_with(command: &mut Command, input: &str) -> Result<Output> {
     use std::io::Write;
     let mut child = command
@@ -111,5 +116,7 @@ pub fn run_with(command: &mut Command, input: &str) -> Result<Output> {
         .with_context(|| format!("starting {command:?}"))?;
     // This fails if a command that reads no input has ended already.
     drop(child.stdin.take().context("its standard input")?.write_all(input.as_bytes()));
-    Ok(child.wait_with_output()?)
+    let output = child.wait_with_output()?;
+    panics::assert_none_in_output(&format!("{command:?}"), &output);
+    Ok(output)
 }

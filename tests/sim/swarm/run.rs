@@ -91,17 +91,6 @@ fn voters(ledger: &Ledger) -> Vec<usize> {
     )
 }
 
-/// Makes each panic a violation. The engines are exempt: they panic at damage, and the store catches that.
-fn record_panics(ledger: Arc<Ledger>) {
-    std::panic::set_hook(Box::new(move |panic| {
-        eprintln!("{panic}");
-        let file = panic.location().map_or("", |it| it.file());
-        if !file.contains("/redb-") && !file.contains("/sled-") {
-            lock(&ledger.faults).push(panic.to_string());
-        }
-    }));
-}
-
 impl Run {
     pub fn start(plan: Plan, mut random: StdRng) -> Result<Run> {
         let net = Net::new(random.random());
@@ -109,7 +98,6 @@ impl Run {
         if plan.settings.store.is_backed_up {
             cluster.world.settings.backup = Some(backup_settings()?);
         }
-        record_panics(Arc::clone(&cluster.world.ledger));
         if plan.settings.store.engine == EngineKind::Sled {
             // sled has one pool of threads for the process, which must not die with a member.
             let dir = cluster.machines[0].store_dir();

@@ -16,6 +16,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
+use kvd_tests::panics;
 use kvd_tests::requests;
 use tonic::Code;
 
@@ -169,7 +170,9 @@ fn run(arguments: &[&str], environment: &[(&str, &str)], folder: &Path) -> Resul
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    Ok(child.wait_with_output()?)
+    let output = child.wait_with_output()?;
+    panics::assert_none_in_output("kvd", &output);
+    Ok(output)
 }
 
 fn output_text(output: &Output) -> String {
@@ -203,7 +206,6 @@ fn wrong_flags_are_named_and_end_with_etcds_codes() -> Result<()> {
         let message = output_text(&output);
         assert_eq!(output.status.code(), Some(code), "{arguments:?}: {message}");
         ensure!(message.contains(text), "{arguments:?} should say {text:?}: {message}");
-        ensure!(!message.contains("panicked"), "{message}");
     }
     Ok(())
 }
@@ -311,7 +313,6 @@ async fn a_flipped_bit_in_the_middle_of_the_log_is_refused_by_file_and_offset() 
     ensure!(!status.success(), "it must not start on a damaged log");
     let name = segment.file_name().and_then(|name| name.to_str()).context("a name")?;
     ensure!(log.contains(name) && log.contains("at byte "), "file and offset: {log}");
-    ensure!(!log.contains("panicked"), "{log}");
     fs::write(segment, &good)?;
     cluster.restart(0).await?;
     let all = requests::all_keys();

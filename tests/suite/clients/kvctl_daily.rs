@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::pki::Authority;
 use kvd_tests::ports::Port;
 use kvd_tests::printed;
@@ -340,7 +341,7 @@ async fn a_profile_has_the_endpoints_unless_a_flag_says_otherwise() -> Result<()
     let run = |line: &str| -> Result<std::process::Output> {
         let mut command = Command::new(binary("kvctl")?);
         command.env("XDG_CONFIG_HOME", home.path()).args(line.split(' '));
-        Ok(command.output()?)
+        Ok(command.checked_output()?)
     };
     ensure!(run(&format!("profile add here --endpoints={url}"))?.status.success());
     ensure!(run("profile add away --endpoints=127.0.0.1:1 --user=me:secret")?.status.success());
@@ -537,7 +538,7 @@ async fn a_snapshot_is_fetched_over_http() -> Result<()> {
     let restored = kvd_tests::process::run_with(&mut restore, "")?;
     ensure!(restored.status.success(), "{restored:?}");
     let mut hash = Command::new(binary("kvutl")?);
-    let hash = hash.arg("hashkv").arg(folder.path().join("restored")).output()?;
+    let hash = hash.arg("hashkv").arg(folder.path().join("restored")).checked_output()?;
     let served = member.hash_kv(0).await?.hash;
     assert_eq!(String::from_utf8(hash.stdout)?, format!("{served}, 2, -1\n"));
     Ok(())

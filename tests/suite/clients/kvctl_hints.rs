@@ -4,6 +4,7 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
@@ -110,7 +111,7 @@ async fn shells_get_commands_flags_and_what_the_server_has() -> Result<()> {
             .env("KVCTL_ENDPOINTS", &url)
             .args(["--", "kvctl"])
             .args(words)
-            .output()?;
+            .checked_output()?;
         let text = String::from_utf8(output.stdout)?;
         Ok(text.lines().map(str::to_owned).collect())
     };
@@ -141,7 +142,7 @@ fn snapshot_restore_points_to_kvutl() -> Result<()> {
         "--data-dir new snapshot restore db",
         "snapshot --data-dir=new restore db",
     ] {
-        let output = Command::new(binary("kvctl")?).args(line.split(' ')).output()?;
+        let output = Command::new(binary("kvctl")?).args(line.split(' ')).checked_output()?;
         assert_eq!(output.status.code(), Some(1), "{line}");
         ensure!(error_text(&output).contains("kvutl snapshot restore FILE"), "{line}: {output:?}");
     }

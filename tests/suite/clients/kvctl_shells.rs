@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, LONG_DEADLINE};
 use tempfile::TempDir;
 
@@ -153,7 +154,7 @@ async fn a_printed_command_deletes_exactly_its_key() -> Result<()> {
     let member = &cluster.members[0];
     let run = |command: &mut Command| {
         let command = command.env("KVCTL_ENDPOINTS", member.client_url());
-        command.current_dir(cluster.folder()).output()
+        command.current_dir(cluster.folder()).checked_output()
     };
     let long = "long".repeat(30);
     member.kvctl(&["put", "kept", "1"])?;

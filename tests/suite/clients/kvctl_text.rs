@@ -6,6 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
@@ -174,7 +175,7 @@ fn a_profile_with_an_unknown_key_is_refused() -> Result<()> {
         fs::set_permissions(&file, fs::Permissions::from_mode(0o600))?;
         let mut command = Command::new(binary("kvctl")?);
         command.env("XDG_CONFIG_HOME", home.path());
-        let output = command.args(["get", "a", &endpoints]).output()?;
+        let output = command.args(["get", "a", &endpoints]).checked_output()?;
         let error = String::from_utf8(output.stderr)?;
         ensure!(!output.status.success(), "{content}");
         ensure!(error.contains("profiles.json") && error.contains(reason), "{content}: {error}");

@@ -20,6 +20,7 @@ use kvd_api::pb::etcdserverpb::MemberRemoveRequest;
 use kvd_base::seed::env_number;
 use kvd_tests::http;
 use kvd_tests::member::{binary, copy_dir};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -361,7 +362,7 @@ async fn flags_of_auto_mode_that_do_not_fit_are_refused() -> Result<()> {
         let output = std::process::Command::new(binary("kvd")?)
             .arg("--initial-cluster-state=auto")
             .args(arguments)
-            .output()?;
+            .checked_output()?;
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         ensure!(!output.status.success() && stderr.contains(expected), "{arguments:?}: {stderr}");
     }

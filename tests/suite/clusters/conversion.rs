@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use kvd_client::{Client, GetOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::binary;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::DEADLINE;
 use kvd_tests::{programs, shim};
 use rustix::process::Signal;
@@ -32,7 +33,7 @@ async fn a_conversion_survives_kills_and_keeps_long_values() -> Result<()> {
     member.terminate(DEADLINE).await?;
     member.set_program(None);
     let mut hashkv = Command::new(binary("kvutl")?);
-    ensure!(hashkv.arg("hashkv").arg(member.data_dir()).output()?.status.success());
+    ensure!(hashkv.arg("hashkv").arg(member.data_dir()).checked_output()?.status.success());
     ensure!(kvd_mvcc::needs_conversion(&member.data_dir().join("member/store"))?);
     let generations = member.data_dir().join("member/store/db");
     let library = shim::compile(&folder, "kill", include_str!("../faults/kill_in_flush.c"))?;

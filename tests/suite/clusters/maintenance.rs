@@ -14,6 +14,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::process::{Process, kvd};
 use kvd_tests::wait::{self, SHORT_DEADLINE};
 use rand::rngs::StdRng;
@@ -49,7 +50,7 @@ async fn save(member: &Member, path: &Path) -> Result<u64> {
 }
 
 fn kvutl(arguments: &[&str]) -> Result<Output> {
-    Ok(Command::new(binary("kvutl")?).args(arguments).output()?)
+    Ok(Command::new(binary("kvutl")?).args(arguments).checked_output()?)
 }
 
 fn restore(file: &Path, member: &Member, cluster: &Cluster) -> Result<()> {

@@ -7,6 +7,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::pki::Authority;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{printed, process};
@@ -325,7 +326,7 @@ fn check_config_refuses_a_read_only_directory() -> Result<()> {
         r#"mount -t tmpfs -o ro none "$1" && exec "$0" --check-config --data-dir="$1/data""#;
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", script]).arg(binary("kvd")?).arg(folder.path());
-    let output = command.output()?;
+    let output = command.checked_output()?;
     let errors = String::from_utf8_lossy(&output.stderr);
     ensure!(!output.status.success() && errors.contains("Read-only file system"), "{output:?}");
     Ok(())

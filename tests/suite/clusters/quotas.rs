@@ -11,6 +11,7 @@ use kvd_client::{Client, Code, DeleteOptions, Op, PutOptions, QuotaUsage, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
 use rand::rngs::StdRng;
@@ -280,7 +281,7 @@ async fn restored(mut restore: Command, program: Option<&std::path::Path>) -> Re
     restore.args(["snapshot", "restore", "--name=m0", "--initial-cluster-token=test"]).arg(file);
     restore.args(["--initial-cluster", cluster.initial_cluster()]);
     restore.args(["--initial-advertise-peer-urls", &member.peer_url()]);
-    let output = restore.arg("--data-dir").arg(member.data_dir()).output()?;
+    let output = restore.arg("--data-dir").arg(member.data_dir()).checked_output()?;
     ensure!(output.status.success(), "{output:?}");
     cluster.members[0].set_program(program);
     cluster.start_all().await?;
@@ -310,7 +311,7 @@ async fn etcd_restores_a_snapshot_with_limits() -> Result<()> {
     cluster.members[0].kill()?;
     let mut migrate = Command::new(binary("kvutl")?);
     migrate.args(["migrate", "--from"]).arg(cluster.members[0].data_dir());
-    let output = migrate.arg("--data-dir").arg(cluster.folder().join("back")).output()?;
+    let output = migrate.arg("--data-dir").arg(cluster.folder().join("back")).checked_output()?;
     ensure!(String::from_utf8_lossy(&output.stdout).contains(", 2 keys,"), "{output:?}");
     Ok(())
 }

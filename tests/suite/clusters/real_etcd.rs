@@ -19,6 +19,7 @@ use kvd_client::{
 use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{binary, copy_dir};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::ports::Port;
 use kvd_tests::printed;
 use kvd_tests::process::{Process, kvd};
@@ -247,7 +248,7 @@ fn save(server: &Server, file: &Path) -> Result<()> {
 fn restore(mut command: Command, file: &Path, data: &Path) -> Result<()> {
     command.args(["snapshot", "restore"]).arg(file);
     command.arg("--data-dir").arg(data).args(ONE);
-    succeed(command.output()).map(drop)
+    succeed(command.checked_output()).map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -323,7 +324,7 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     for flag in ["--listen-client-urls", "--advertise-client-urls"] {
         command.args([flag, &listen(&ports[1])]);
     }
-    let refusal = String::from_utf8(command.current_dir(folder.path()).output()?.stderr)?;
+    let refusal = String::from_utf8(command.current_dir(folder.path()).checked_output()?.stderr)?;
     let line = printed::command(&refusal, "kvutl migrate")?.replace("OTHER", "ours");
     ensure!(line.contains(" --initial-cluster='one=http://127.0.0.1:2' "), "{line}");
     let said = printed::succeed(printed::shell(&line)?.current_dir(folder.path()))?;
@@ -334,7 +335,7 @@ async fn the_data_of_a_killed_etcd_becomes_a_cluster_of_kvd() -> Result<()> {
     ensure!(taken > 100, "{said}");
     let mut diff = Command::new("diff");
     diff.arg("-r").arg(&source).arg(folder.path().join("theirs"));
-    succeed(diff.output()).context("the source was changed")?;
+    succeed(diff.checked_output()).context("the source was changed")?;
 
     let theirs = Server::of_etcd(etcd, folder.path(), "theirs").await?;
     let expected = content(&theirs).await?;
@@ -360,7 +361,7 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     let expected = content(&ours).await?;
     ensure!(expected.hashes.len() > 100, "{}", expected.hashes.len());
     // The manual's way back: etcd 3.6 refuses a newer storage version.
-    if succeed(Command::new(&etcd).arg("--version").output())?.contains("Version: 3.6.") {
+    if succeed(Command::new(&etcd).arg("--version").checked_output())?.contains("Version: 3.6.") {
         let line =
             format!("kvctl downgrade enable 3.6 --user=root:secret --endpoints={}", ours.url());
         printed::succeed(&mut printed::shell(&line)?)?;
@@ -371,13 +372,13 @@ async fn a_snapshot_of_kvd_becomes_a_cluster_of_etcd() -> Result<()> {
     let kvd_file = folder.path().join("b.db");
     let mut command = Command::new(etcd.with_file_name("etcdctl"));
     command.args(["--endpoints", &ours.url(), "--user", "root:secret"]);
-    succeed(command.args(["snapshot", "save"]).arg(&theirs).output())?;
+    succeed(command.args(["snapshot", "save"]).arg(&theirs).checked_output())?;
     save(&ours, &kvd_file)?;
     ours.stop().await?;
     let status = |file: &Path| -> Result<serde_json::Value> {
         let mut command = snapshot_tool(&etcd);
         let arguments = ["snapshot", "status", "-w", "json"];
-        let text = succeed(command.args(arguments).arg(file).output())?;
+        let text = succeed(command.args(arguments).arg(file).checked_output())?;
         let mut status: serde_json::Value = serde_json::from_str(&text)?;
         // The hash includes the position of the log, which has changed between the two snapshots.
         status["hash"].take();
@@ -409,7 +410,7 @@ async fn databases_of_older_storage_versions_become_clusters_of_kvd() -> Result<
     for version in ["3.6", "3.5"] {
         let mut command = Command::new(etcd.join("etcdutl"));
         command.args(["migrate", "--target-version", version, "--data-dir"]);
-        let output = command.arg(&data).output()?;
+        let output = command.arg(&data).checked_output()?;
         if !output.status.success() {
             println!("etcdutl does not migrate to {version}: {output:?}");
             continue;
@@ -420,7 +421,7 @@ async fn databases_of_older_storage_versions_become_clusters_of_kvd() -> Result<
         command.args(["snapshot", "restore", "--skip-hash-check"]);
         command.arg(data.join("member/snap/db"));
         command.arg("--data-dir").arg(folder.path().join(&ours));
-        succeed(command.args(ONE).output())?;
+        succeed(command.args(ONE).checked_output())?;
         let server = Server::of_kvd(folder.path(), &ours).await?;
         println!("of storage version {version}");
         same(&content(&server).await?, &expected)?;

@@ -306,6 +306,15 @@ struct LocalCluster {
     peers: Vec<Port>,
 }
 
+impl Drop for LocalCluster {
+    fn drop(&mut self) {
+        for name in ["m1", "m2", "m3"] {
+            // A member that has never started has no log.
+            kvd_tests::panics::assert_none(name, &self.log_of(name).unwrap_or_default());
+        }
+    }
+}
+
 impl LocalCluster {
     fn new() -> Result<Self> {
         let ports = || (0..3).map(|_| Port::reserve()).collect::<Result<Vec<_>>>();

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use kvd_api::pb::etcdserverpb::MemberAddRequest;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::{Member, copy_dir};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::pauses::{Timing, repeat_if_paused};
 use kvd_tests::wait::{DEADLINE, SHORT_DEADLINE};
 use kvd_tests::{printed, wait};
@@ -124,7 +125,7 @@ async fn a_member_keeps_the_last_copy_of_a_write_that_the_cluster_has_lost() -> 
         exits_for_good(&mut cluster, 0, &["the cluster has lost acknowledged writes"]).await?;
     printed::command(&log, "kvctl member replace")?;
     let mut save = printed::shell(printed::command(&log, "kvutl snapshot save")?)?;
-    let saved = save.current_dir(cluster.folder()).output()?;
+    let saved = save.current_dir(cluster.folder()).checked_output()?;
     ensure!(saved.status.success(), "{saved:?}");
     let snapshot = fs::read(cluster.folder().join("removed.db"))?;
     ensure!(snapshot.windows(5).any(|bytes| bytes == b"since"), "the snapshot lacks the write");
@@ -187,8 +188,6 @@ async fn an_emptied_leader_does_not_resume_its_term() -> Result<()> {
         let log: String = cluster.members.iter().map(Member::log).collect();
         let terms = log.split("at term ").filter_map(|rest| rest.split_once('"')?.0.parse().ok());
         ensure!(terms.max() > Some(old.raft_term), "{log}");
-        let log = cluster.members[0].log();
-        assert!(!log.contains("panic"), "{log}");
         Ok(())
     })
     .await

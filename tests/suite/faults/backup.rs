@@ -33,6 +33,7 @@ use kvd_mvcc::{Options, RangeOptions, Store, Table};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use prost::Message;
 use serde_json::Value;
@@ -44,7 +45,7 @@ fn kvutl(arguments: &[&str], variables: &[(&str, String)]) -> Result<Output> {
     let mut command = Command::new(binary("kvutl")?);
     command.args(arguments);
     command.envs(variables.iter().map(|(name, value)| (name, value)));
-    Ok(command.output()?)
+    Ok(command.checked_output()?)
 }
 
 /// Restores a point into `dir`. Returns what kvutl printed.

@@ -8,6 +8,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary, copy_dir};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
 
@@ -60,7 +61,8 @@ fn damage(member: &Member, edit: fn(&mut Vec<u8>, usize)) -> Result<()> {
 
 /// Checks that `kvutl check` reports `problem`, or none if that is `None`.
 fn assert_check(member: &Member, problem: Option<&str>) -> Result<()> {
-    let output = Command::new(binary("kvutl")?).arg("check").arg(member.data_dir()).output()?;
+    let output =
+        Command::new(binary("kvutl")?).arg("check").arg(member.data_dir()).checked_output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.code() == Some(i32::from(problem.is_some())), "{output:?}");
     ensure!(text.contains(problem.unwrap_or("log: ok")), "{text}");

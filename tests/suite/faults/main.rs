@@ -15,6 +15,7 @@ mod impatient;
 mod large_deletes;
 mod logs;
 mod memory;
+mod panics;
 mod paused;
 mod peers;
 mod phases;

@@ -6,6 +6,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::programs;
 use kvd_tests::wait::{self, DEADLINE};
 use tonic::client::Grpc;
@@ -92,7 +93,7 @@ async fn refused_members_outvote_nobody(programs: [Option<&Path>; 3]) -> Result<
                 ])
                 .arg("--data-dir")
                 .arg(member.data_dir())
-                .output()?;
+                .checked_output()?;
             ensure!(restored.status.success(), "{restored:?}");
             member.set_program(programs[place]);
             member.start(&initial)?;

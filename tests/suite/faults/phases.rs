@@ -4,6 +4,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::wait::{self, DEADLINE};
@@ -39,7 +40,7 @@ async fn restored_ttl(command: &[&str]) -> Result<i64> {
         .args(["--name", member.name(), "--initial-cluster", cluster.initial_cluster()])
         .args(["--initial-advertise-peer-urls", &member.peer_url(), "--data-dir"])
         .arg(member.data_dir())
-        .output()?;
+        .checked_output()?;
     ensure!(output.status.success(), "{output:?}");
     cluster.start_all().await?;
     let client = Client::builder(cluster.client_urls()).build()?.with_timeout(DEADLINE);
@@ -76,7 +77,7 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
     let file = cluster.folder().join("snapshot.db").display().to_string();
     let gap = Command::new(binary("kvutl")?)
         .args(["restore", &url, "--to-file", &file, "--revision", &missed.to_string()])
-        .output()?;
+        .checked_output()?;
     ensure!(
         String::from_utf8_lossy(&gap.stderr).contains(&missed.to_string()) && !gap.status.success(),
         "{gap:?}"

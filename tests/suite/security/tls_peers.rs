@@ -5,6 +5,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::pki::{Authority, Leaf, Secret};
 use kvd_tests::printed;
 use kvd_tests::wait::{self, DEADLINE};
@@ -57,7 +58,8 @@ impl Peers {
     /// Returns the warnings of the first member's `--check-config`.
     fn check_config(&self) -> Result<String> {
         let flags = self.cluster.members[0].command_line(self.cluster.initial_cluster());
-        let output = Command::new(binary("kvd")?).args(flags).arg("--check-config").output()?;
+        let output =
+            Command::new(binary("kvd")?).args(flags).arg("--check-config").checked_output()?;
         ensure!(output.status.success(), "{output:?}");
         Ok(String::from_utf8(output.stderr)?)
     }

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvd_kubernetes::api_server::ApiServer;
 use kvd_tests::cluster::{Cluster, READY_DEADLINE};
 use kvd_tests::kvctl::Kvctl;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::programs::etcd;
 use kvd_tests::{http, mirror, wait};
 use serde_json::json;
@@ -269,7 +270,7 @@ async fn an_api_server_moves_to_kvd_and_back_to_an_etcd() -> Result<()> {
         let writer =
             threads.spawn(|| create_versioned(&api, "mirror", |_| stop.load(Ordering::Relaxed)));
         let went_back =
-            mirror::command(&kvd, &new, &["go-back"]).and_then(|mut it| Ok(it.output()?));
+            mirror::command(&kvd, &new, &["go-back"]).and_then(|mut it| Ok(it.checked_output()?));
         stop.store(true, Ordering::Relaxed);
         (writer.join(), went_back)
     });

@@ -10,6 +10,7 @@ use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_base::seed::env_number;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::panics;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{damage, requests};
 use rand::rngs::StdRng;
@@ -84,6 +85,9 @@ async fn round(cluster: &mut Cluster, seed: u64) -> Result<&'static str> {
 async fn damage_at_random(engine: &str) -> Result<()> {
     let engine_flag = format!("--storage-engine={engine}");
     let mut cluster = filled(3, &[&engine_flag, "--scrub-interval=1s"]).await?;
+    for member in &mut cluster.members {
+        member.allow_panics(&panics::IN_ENGINES);
+    }
     let first = env_number("KVD_SEED").unwrap_or(1);
     let mut outcomes = BTreeMap::<&str, u32>::new();
     for seed in first..first + env_number("KVD_DAMAGES").unwrap_or(2) {

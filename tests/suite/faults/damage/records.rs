@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, Compare, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::panics;
 use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, printed, shim};
 
@@ -150,6 +151,7 @@ async fn reads_of_the_engine_and_the_log_are_repeated() -> Result<()> {
     stop_all(&mut cluster).await?;
     cluster.members[0].set_variable("LD_PRELOAD", library.display());
     cluster.members[0].set_variable("GARBLE", garble.display());
+    cluster.members[0].allow_panics(&panics::IN_ENGINES);
     fs::write(&garble, "")?;
     cluster.restart(0).await?;
     let member = &cluster.members[0];

@@ -7,6 +7,7 @@ use kvd_api::health::kvutl_check_remedy;
 use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, MemberListRequest, MemberRemoveRequest};
 use kvd_client::{Client, Compare, Op, PutOptions, Txn, WatchOptions};
 use kvd_tests::member::binary;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{damage, printed, shim};
 
@@ -24,7 +25,8 @@ async fn a_single_member_names_the_backup_and_keeps_its_files() -> Result<()> {
     cluster.members[0].terminate(DEADLINE).await?;
     let store = store_dir(&cluster.members[0]);
     let remedy = kvutl_check_remedy(&cluster.members[0].data_dir(), None);
-    let check = || anyhow::Ok(printed::shell(printed::command(&remedy, "kvutl check")?)?.output()?);
+    let check =
+        || anyhow::Ok(printed::shell(printed::command(&remedy, "kvutl check")?)?.checked_output()?);
     damage::flip(&store, NEEDLE)?;
     let output = check()?;
     let report = String::from_utf8_lossy(&output.stdout);

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::{AlarmRequest, MemberListRequest};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::panics;
 use kvd_tests::relay::Network;
 use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{damage, http, printed, programs};
@@ -25,6 +26,7 @@ async fn a_start_finds_damage_and_the_member_repairs_itself_as_the_same_member()
     cluster.members[victim].cut_log(DEADLINE).await?;
     let ids = member_ids(&cluster.members[victim]).await?;
     let store = store_dir(&cluster.members[victim]);
+    cluster.members[victim].allow_panics(&panics::IN_ENGINES);
     let identity = store.with_file_name("identity");
     let damages: [&dyn Fn() -> Result<()>; 3] =
         [&|| damage::flip(&store, NEEDLE), &|| Ok(fs::remove_dir_all(&store)?), &|| {

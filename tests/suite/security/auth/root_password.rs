@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::session::{CHEAP, PASSWORD, Session};
@@ -61,7 +62,7 @@ async fn a_start_continues_after_each_step_and_not_after_auth_disable() -> Resul
             .args(["--initial-advertise-peer-urls", &cluster.members[0].peer_url()])
             .arg("--data-dir")
             .arg(cluster.members[0].data_dir())
-            .output()?;
+            .checked_output()?;
         ensure!(restored.status.success(), "{restored:?}");
         cluster.members[0].set_variable(VARIABLE, PASSWORD);
         cluster.start_all().await?;
