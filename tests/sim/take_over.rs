@@ -15,6 +15,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::kvdcommandpb::follow_state::Phase;
+use kvd_tests::require;
 use kvd_tests::wait;
 use kvd_tests::workload::Way;
 use rand::Rng;
@@ -252,6 +253,7 @@ impl Run {
             let (phase, revision) = self.command(0, Command::Look).await??;
             if phase == Phase::Open as i32 {
                 let written = write(&self.old_ways[0]).await;
+                require!(written.is_err(), "both clusters accept writes");
                 let refusal =
                     written.as_ref().err().and_then(|error| WireError::of(error.downcast_ref()?));
                 ensure!(refusal == Some(WireError::CorruptCluster), "no fence: {written:?}");

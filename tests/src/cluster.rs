@@ -8,6 +8,7 @@ use kvd_api::pb::etcdserverpb::{HashKvResponse, StatusResponse};
 use tempfile::TempDir;
 
 use crate::member::Member;
+use crate::require;
 use crate::wait;
 
 /// Longest time until a cluster serves.
@@ -154,6 +155,8 @@ impl Cluster {
 
     /// Waits until all running members have applied the same revision and have the same hash there.
     /// Returns that hash.
+    ///
+    /// Fails at once if two hashes of the same revisions differ, because a repair could hide that.
     pub async fn equal_hashes(&self, deadline: Duration) -> Result<HashKvResponse> {
         wait::until("equal hashes", deadline, || async {
             let mut revision = 0;
@@ -165,13 +168,13 @@ impl Cluster {
             for member in self.members.iter().filter(|member| member.pid().is_some()) {
                 let hash = member.hash_kv(revision).await?;
                 let expected = first.get_or_insert(hash);
+                let difference = format!("{} has {hash:?}, another {expected:?}", member.name());
                 ensure!(
-                    hash.hash == expected.hash
-                        && hash.hash_revision == expected.hash_revision
+                    hash.hash_revision == expected.hash_revision
                         && hash.compact_revision == expected.compact_revision,
-                    "{} has {hash:?}, another {expected:?}",
-                    member.name()
+                    "{difference}"
                 );
+                require!(hash.hash == expected.hash, "{difference}");
             }
             first.context("no member runs")
         })

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvd_tests::http;
+use kvd_tests::wait::Wrong;
 use serde_json::{Value, json};
 
 /// Time between two checks of a condition.
@@ -29,12 +30,13 @@ pub fn run(line: &str) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Waits until `condition` holds.
+/// Waits until `condition` holds. Fails at once if an error is [`Wrong`].
 pub fn until<T>(deadline: Duration, mut condition: impl FnMut() -> Result<T>) -> Result<T> {
     let end = Instant::now() + deadline;
     loop {
         match condition() {
             Ok(value) => return Ok(value),
+            Err(why) if why.is::<Wrong>() => return Err(why),
             Err(why) if Instant::now() >= end => bail!("after {deadline:?}: {why:#}"),
             Err(_) => std::thread::sleep(PAUSE),
         }

@@ -1,8 +1,8 @@
 //! Sessions: texts with commands and what they print.
 //!
 //! The line after `$ ` is run by a shell, in a folder that the whole session shares. The lines below it are
-//! the output, in which `*` stands for any text. A command is run again until it prints that. Lines that
-//! begin with `#` are comments.
+//! the output, in which `*` stands for any text. A command is run again until it prints that, unless it exits
+//! with 99 to report a wrong answer. Lines that begin with `#` are comments.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::member::binary;
+use kvd_tests::require;
 
 use crate::{host, kube};
 
@@ -60,6 +61,7 @@ fn steps(text: &str) -> Vec<(String, String)> {
 fn attempt(shell: &mut Command, folder: &Path, expected: &str) -> Result<String> {
     let result = shell.current_dir(folder).output()?;
     let output = String::from_utf8_lossy(&result.stdout).into_owned();
+    require!(result.status.code() != Some(99), "it printed:\n{output}");
     let is_expected = matches(expected.trim_end(), output.trim_end());
     ensure!(is_expected, "it printed:\n{output}instead of:\n{expected}");
     Ok(output)

@@ -4,11 +4,12 @@ use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::ports::Port;
+use kvd_tests::require;
 use kvd_tests::wait;
 
 fn error_text(output: &Output) -> String {
@@ -91,7 +92,7 @@ async fn the_port_for_members_and_a_member_that_waits_are_named() -> Result<()> 
         let text = error_text(&Kvctl::at(&url).output(&["get", "a", "--command-timeout=1s"])?);
         let hint = format!("{url} is running, but is waiting for a majority of the members.");
         ensure!(text.contains(&hint), "{text}");
-        ensure!(!text.contains("Is a server running there?"), "{text}");
+        require!(!text.contains("Is a server running there?"), "{text}");
         Ok(())
     })
     .await

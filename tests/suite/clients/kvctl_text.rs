@@ -6,10 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::binary;
+use kvd_tests::panics::CheckedOutput;
+use kvd_tests::require;
 use kvd_tests::wait;
 use serde_json::{Value, json};
 
@@ -54,7 +55,8 @@ async fn logs_escape_special_characters() -> Result<()> {
         Kvctl::of(member).code_and_text(&["put", &name, "1"])?;
         wait::until("escaped lines", Duration::from_secs(30), || async {
             for log in [member.log(), fs::read_to_string(member.data_dir().join("audit.log"))?] {
-                ensure!(log.contains("202e") && !log.contains(SPECIAL), "{log:?}");
+                require!(!log.contains(SPECIAL), "{log:?}");
+                ensure!(log.contains("202e"), "{log:?}");
             }
             Ok(())
         })

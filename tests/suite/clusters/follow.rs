@@ -15,6 +15,7 @@ use kvd_client::{
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::programs::etcd;
+use kvd_tests::require;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
@@ -83,7 +84,7 @@ pub(super) async fn compare(old: &Client, cluster: &Cluster, revision: i64) -> R
         let expected = old.hash_kv(&endpoint, revision).await?;
         for hash in hashes {
             ensure!(hash.compact_revision == expected.compact_revision, "{hash:?} {expected:?}");
-            ensure!(hash.hash == expected.hash, "{hash:?} {expected:?}");
+            require!(hash.hash == expected.hash, "{hash:?} {expected:?}");
         }
         Ok(())
     })

@@ -11,6 +11,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::ports::Port;
+use kvd_tests::require;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
@@ -30,7 +31,7 @@ pub(super) async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Clus
 }
 
 pub(super) fn refusal(output: Output) -> Result<String> {
-    ensure!(!output.status.success(), "{output:?}");
+    require!(!output.status.success(), "{output:?}");
     Ok(String::from_utf8([output.stdout, output.stderr].concat())?)
 }
 

@@ -7,6 +7,7 @@ use kvd_tests::hosts::{isolated, replace};
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::READY;
 use kvd_tests::process::{Process, kvd};
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, shim};
 
@@ -63,7 +64,8 @@ async fn autopilot_probes_and_following_work_with_ipv6_alone() -> Result<()> {
             ensure!(http::get(address, "/readyz")?.status == 200, "{address}");
         }
         let get = Kvctl::default().output(&["--endpoints=six.test:32379", "get", "a"])?;
-        ensure!(get.stdout == b"a\nb\n", "{get:?}");
+        ensure!(get.status.success(), "{get:?}");
+        require!(get.stdout == b"a\nb\n", "{get:?}");
         Ok(())
     })
     .await

@@ -15,6 +15,7 @@ use kvd_tests::member::Member;
 use kvd_tests::printed;
 use kvd_tests::relay::Network;
 use kvd_tests::requests::{self, put};
+use kvd_tests::require;
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, SHORT_TIMEOUT, Workload, read_back, verify};
 use rustix::process::Signal;
@@ -98,7 +99,7 @@ async fn shrink(cluster: &mut Cluster, at: usize, place: usize) -> Result<()> {
             // changed.
             Err(status) => Err(status.into()),
             Ok(left) => {
-                ensure!(left.iter().all(|member| member.id != id), "{left:?}");
+                require!(left.iter().all(|member| member.id != id), "{left:?}");
                 Ok(())
             }
         }

@@ -226,7 +226,7 @@ async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
     let old = &cluster.members[2];
     ensure!(Kvctl::patient(old).fail("limit list")?.contains("needs a newer kvd"));
     wait::until("the name of the old member", DEADLINE, || async {
-        let refusal = Kvctl::patient(new).fail("quota set a/ --keys=0")?;
+        let refusal = Kvctl::patient(new).fail("quota set a/ --keys=0").context(wait::Wrong)?;
         ensure!(refusal.contains("member \"m2\" supports level"), "{refusal}");
         Ok(())
     })

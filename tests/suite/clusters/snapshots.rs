@@ -14,6 +14,7 @@ use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT, READY_DEADLINE};
 use kvd_tests::member::Member;
 use kvd_tests::relay::Network;
 use kvd_tests::requests;
+use kvd_tests::require;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
@@ -44,7 +45,7 @@ async fn has(member: &Member, number: u64) -> Result<()> {
     let reply = member.kv().await?.range(request).await?.into_inner();
     let pairs = reply.decode_kvs()?;
     let pair = pairs.first().with_context(|| format!("k{number} is gone"))?;
-    ensure!(pair.value == value(number), "k{number} is another");
+    require!(pair.value == value(number), "k{number} is another");
     Ok(())
 }
 

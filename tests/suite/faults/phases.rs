@@ -4,9 +4,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
-use kvd_tests::panics::CheckedOutput;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::{Member, binary};
+use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
 
@@ -147,7 +147,8 @@ async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen()
     cluster.start_all().await?;
     let client = Client::builder([cluster.members[0].client_url()]).build()?;
     // The cluster follows no other one, but the gate comes first.
-    let refusal = || async { client.finish_follow().await.err().context("a refusal") };
+    let refusal =
+        || async { client.finish_follow().await.err().context("no refusal").context(wait::Wrong) };
     wait::until("the name of the old member", DEADLINE, || async {
         let refusal = refusal().await?.to_string();
         ensure!(refusal.contains("member \"m2\" supports level 0"), "{refusal}");

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::require;
 use kvd_tests::{printed, process, wait};
 
 /// Runs a line of a shell in `folder`, with kvctl on the search path. Returns true if it succeeds, its
@@ -61,7 +62,8 @@ async fn three_members_run_with_the_printed_settings_and_renewed_files() -> Resu
     ] {
         wait::until(cause, Duration::from_secs(30), || async {
             let (is_ok, _, err) = shell(&folder, &format!("{line} --command-timeout=3s"))?;
-            ensure!(!is_ok && err.contains(cause) && !err.contains("Is a server running"), "{err}");
+            require!(!is_ok, "`{line}` was let in");
+            ensure!(err.contains(cause) && !err.contains("Is a server running"), "{err}");
             Ok(())
         })
         .await?;

@@ -12,6 +12,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::pki::{Authority, Issued, Leaf, Secret, Shift};
 use kvd_tests::requests;
+use kvd_tests::require;
 use kvd_tests::secure::Identity;
 use kvd_tests::wait;
 use rcgen::ExtendedKeyUsagePurpose;
@@ -131,7 +132,7 @@ async fn only_certificates_that_fit_are_let_in() -> Result<()> {
         // end.
         wait::until(reason, TEST_TIMEOUT, || async {
             let let_in = range(&identity, &address).await;
-            ensure!(let_in.is_err(), "let in");
+            require!(let_in.is_err(), "let in");
             ensure!(member.log().contains(reason), "it is not logged");
             Ok(())
         })
@@ -220,7 +221,8 @@ async fn plain_and_secure_do_not_mix_and_both_sides_say_so() -> Result<()> {
             Err(error) => format!("{error:?}"),
             Ok(channel) => {
                 let answer = KvClient::new(channel).range(RangeRequest::default()).await;
-                format!("{:?}", answer.err().context("a plain request was answered")?)
+                require!(answer.is_err(), "a plain request was answered");
+                format!("{answer:?}")
             }
         };
         ensure!(error.contains("plaintext request to a TLS port"), "{error}");

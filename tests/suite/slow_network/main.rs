@@ -13,6 +13,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::pauses::{Timing, repeat_if_paused};
 use kvd_tests::relay::Network;
 use kvd_tests::requests;
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE};
 
 /// Starts members with default flags in a network where an answer takes `round_trip`.
@@ -43,7 +44,7 @@ async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<()> {
     let request = requests::get(key.to_owned());
     let mut kv = cluster.members[member].kv().await?;
     let reply = kv.range(request).await.context(Timing)?.into_inner();
-    ensure!(reply.count == 1, "{key} is missing at member {member}");
+    require!(reply.count == 1, "{key} is missing at member {member}");
     Ok(())
 }
 

@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::pki::{Authority, Leaf, Secret};
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -233,7 +234,8 @@ async fn members_of_a_cluster_with_users_join_heal_and_leave() -> Result<()> {
             &format!("Authorization: {token}\r\n"),
             &json!({ "key": "YmVmb3Jl" }).to_string(),
         )?;
-        ensure!(reply.status == 200 && reply.body.contains("\"count\":\"1\""), "{reply:?}");
+        ensure!(reply.status == 200, "{reply:?}");
+        require!(reply.body.contains("\"count\":\"1\""), "{reply:?}");
         Ok(())
     })
     .await

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::bucket::{Behavior, Bucket, SECRET};
@@ -19,8 +20,8 @@ pub async fn wait_failure(member: &Member, text: &str) -> Result<()> {
     wait::closely_until("a failure", DEADLINE, || async {
         let status = status(member)?;
         let error = status["failure"]["error"].as_str().unwrap_or_default();
+        require!(!status.to_string().contains(SECRET), "{status}");
         ensure!(error.contains(text), "{status}");
-        ensure!(!status.to_string().contains(SECRET));
         Ok(())
     })
     .await

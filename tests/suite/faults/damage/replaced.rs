@@ -5,6 +5,7 @@ use kvd_api::pb::etcdserverpb::CompactionRequest;
 use kvd_client::{Client, DeleteOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
 use kvd_tests::{programs, requests};
 
@@ -28,7 +29,7 @@ async fn until_key_is_read(member: &Member) -> Result<()> {
     let read = wait::until("the key", DEADLINE, || async {
         let request = requests::get("config");
         let pairs = decode(member.kv().await?.range(request).await?.into_inner())?;
-        ensure!(pairs.len() == 1 && pairs[0].value == "new", "{pairs:?}");
+        require!(pairs.len() == 1 && pairs[0].value == "new", "{pairs:?}");
         Ok(())
     });
     read.await.map_err(|error| error.context(member.log()))

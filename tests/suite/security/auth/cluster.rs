@@ -9,6 +9,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::relay::Network;
+use kvd_tests::require;
 use kvd_tests::{http, wait};
 use tonic::Code;
 
@@ -143,7 +144,9 @@ async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
     let member = &cluster.members[behind];
     let nobody = Session::anonymous(member).await?;
     let unnamed = wait::until("an answer", Duration::from_secs(20), || async {
-        let text = refusal(nobody.get("k").await);
+        let answer = nobody.get("k").await;
+        require!(answer.is_err(), "an anonymous get was served: {answer:?}");
+        let text = refusal(answer);
         ensure!(text.contains("user name is empty"), "{text}");
         Ok(text)
     });
@@ -171,7 +174,12 @@ async fn a_member_that_lags_does_not_call_a_new_token_invalid() -> Result<()> {
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 
     network.cut([]);
-    wait::until("a read", wait::DEADLINE, || async { Ok(root.get("k").await?) }).await?;
+    wait::until("a read", wait::DEADLINE, || async {
+        let answer = root.get("k").await;
+        require!(!answer.as_ref().is_err_and(|it| it.message() == INVALID), "{answer:?}");
+        Ok(answer?)
+    })
+    .await?;
     root.token = Some("ofanothercluster.999999".into());
     assert_eq!(refusal(root.get("k").await), INVALID);
     Ok(())

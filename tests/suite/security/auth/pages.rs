@@ -9,6 +9,7 @@ use kvd_tests::damage::files;
 use kvd_tests::http;
 use kvd_tests::member::Member;
 use kvd_tests::ports::Port;
+use kvd_tests::require;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::session::{CHEAP, Session};
@@ -156,8 +157,10 @@ async fn only_users_see_names_and_urls_of_members() -> Result<()> {
     let status = member.kvctl(&["--user=root:pw", "autopilot", "status"])?;
     ensure!(names_a_member(&String::from_utf8(status.stdout)?));
     wait::until("a healthy cluster", DEADLINE, || async {
-        ensure!(http::get(&metrics, "/v1/autopilot")?.body == r#"{"healthy":true}"#);
-        ensure!(member.kvctl(&["autopilot", "status"])?.stdout == b"healthy: true\n");
+        let page = http::get(&metrics, "/v1/autopilot")?.body;
+        let status = String::from_utf8(member.kvctl(&["autopilot", "status"])?.stdout)?;
+        require!(!names_a_member(&page) && !names_a_member(&status), "{page} {status}");
+        ensure!(page == r#"{"healthy":true}"# && status == "healthy: true\n", "{page} {status}");
         Ok(())
     })
     .await
