@@ -16,7 +16,8 @@ spec:
     app: {{ quote $name }}
   ports:
     - {name: client, port: 2379, targetPort: client}
-    - {name: peer, port: 2380, targetPort: peer}
+    # A mesh that treats this port as HTTP/2 answers the members' pings, and so hides dead connections.
+    - {name: peer, port: 2380, targetPort: peer, appProtocol: tcp}
     - {name: metrics, port: 2381, targetPort: metrics}
 ---
 {{- $privateLoadBalancer := dict

@@ -39,6 +39,8 @@ spec:
     - name: peer
       port: 2380
       targetPort: peer
+      # A mesh that treats this port as HTTP/2 answers the members' pings, and so hides dead connections.
+      appProtocol: tcp
     - name: metrics
       port: 2381
       targetPort: metrics

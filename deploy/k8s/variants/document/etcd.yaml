@@ -23,6 +23,7 @@ spec:
       name: client
     - port: 2380
       name: peer
+      appProtocol: tcp
   selector:
     app: etcd
 ---
