@@ -284,8 +284,8 @@ async function remedyFromBackup({ command, oldest }) {
   };
 }
 
-/** @param {Remedy} remedy */
-function showStopped(notice, id, text, { command, note }, actions) {
+function showStopped(notice, id, text, remedy, actions) {
+  const { command, note } = remedy;
   const certificates = location.protocol === 'https:' ? ' with your TLS flags' : '';
   const replacing = command.includes(`=${UNKNOWN_ENDPOINTS}`) ? `replace ${UNKNOWN_ENDPOINTS} with this cluster's endpoints, and ` : '';
   const advice = command
