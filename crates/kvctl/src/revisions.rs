@@ -4,9 +4,14 @@ use std::ops::RangeInclusive;
 
 use crate::args::parse_revision;
 
-/// At least one revision, as runs of consecutive revisions. The runs are in order, with gaps between them.
+/// At least one revision.
 #[derive(Clone, Debug)]
-pub(crate) struct Revisions(Vec<RangeInclusive<i64>>);
+pub(crate) struct Revisions {
+    /// Runs of consecutive revisions, in order, with gaps between them.
+    runs: Vec<RangeInclusive<i64>>,
+    /// The value of a list such as `3,502` if its commas are read as thousands separators.
+    pub(crate) as_one_number: Option<i64>,
+}
 
 impl Revisions {
     /// Joins `ranges`, which may overlap. Returns `None` if there are none.
@@ -19,7 +24,7 @@ impl Revisions {
             }
             is_joined
         });
-        (!ranges.is_empty()).then_some(Revisions(ranges))
+        (!ranges.is_empty()).then_some(Revisions { runs: ranges, as_one_number: None })
     }
 
     /// Parses a list, or `@FILE` for a file that contains one.
@@ -29,29 +34,33 @@ impl Revisions {
             None => text.to_owned(),
         };
         let ranges = list.trim().split(',').map(parse_range).collect::<Result<_, _>>()?;
-        Revisions::new(ranges).ok_or_else(|| "expected a revision".to_owned())
+        let revisions = Revisions::new(ranges).ok_or("expected a revision")?;
+        let has_groups =
+            text.contains(',') && text.split(',').skip(1).all(|group| group.len() == 3);
+        let as_one_number = text.replace(',', "").parse().ok().filter(|_| has_groups);
+        Ok(Revisions { as_one_number, ..revisions })
     }
 
     pub(crate) fn runs(&self) -> &[RangeInclusive<i64>] {
-        &self.0
+        &self.runs
     }
 
     pub(crate) fn first(&self) -> i64 {
-        *self.0[0].start()
+        *self.runs[0].start()
     }
 
     pub(crate) fn last(&self) -> i64 {
-        *self.0[self.0.len() - 1].end()
+        *self.runs[self.runs.len() - 1].end()
     }
 
     pub(crate) fn contains(&self, revision: i64) -> bool {
-        let index = self.0.partition_point(|run| *run.end() < revision);
-        self.0.get(index).is_some_and(|run| run.contains(&revision))
+        let index = self.runs.partition_point(|run| *run.end() < revision);
+        self.runs.get(index).is_some_and(|run| run.contains(&revision))
     }
 
     /// Returns the text that [`Revisions::parse`] reads.
     pub(crate) fn to_list(&self) -> String {
-        let runs = self.0.iter().map(|run| match (run.start(), run.end()) {
+        let runs = self.runs.iter().map(|run| match (run.start(), run.end()) {
             (first, last) if first == last => first.to_string(),
             (first, last) => format!("{first}-{last}"),
         });
@@ -60,7 +69,7 @@ impl Revisions {
 
     /// Returns a phrase for a message, such as `revision 42`.
     pub(crate) fn describe(&self) -> String {
-        match (self.first(), self.last(), self.0.len()) {
+        match (self.first(), self.last(), self.runs.len()) {
             (first, last, _) if first == last => format!("revision {first}"),
             (.., ..=4) => format!("revisions {}", self.to_list()),
             (first, last, _) => format!("the listed revisions from {first} to {last}"),

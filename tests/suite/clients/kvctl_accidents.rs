@@ -158,6 +158,17 @@ async fn a_list_of_revisions_keeps_the_writes_between_them() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_thousands_separator_is_not_taken_for_a_list() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &["--unsafe-no-fsync"]).await?);
+    shell.run(r#"seq 2200 | sed 's/.*/{"key":"a\/&","value":"a b"}/' | kvctl import"#)?;
+    shell.expect("kvctl revert --undo=2,100 --yes", 128, "write 2100 for one revision")?;
+    for list in ["2-2,100", "120,125"] {
+        shell.expect(&format!("kvctl revert --undo={list} --yes"), 0, "reverted 2 keys")?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_command_with_a_prefix_says_what_it_has_not_examined() -> Result<()> {
     let shell = Shell(Cluster::start(1, &["--bcrypt-cost=4"]).await?);
     shell.run("kvctl put web/a 1; kvctl put webmail 1; kvctl del --prefix web")?;

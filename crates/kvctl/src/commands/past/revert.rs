@@ -127,6 +127,13 @@ async fn read_difference(
     let until = args.until.unwrap_or_default();
     let ranges = Vec::from_iter(prefixes.iter().map(|word| key_range(word, args)));
     match (&args.undo, backup) {
+        (Some(Revisions { as_one_number: Some(number), .. }), _)
+            if *number <= current_revision(client, prefix).await? =>
+        {
+            Err(Failure::bad_args(format!(
+                "--undo is ambiguous: write {number} for one revision, or begin a list with a range such as 7-7"
+            )))
+        }
         // This is probably another cluster, in which the revision has changed nothing.
         (Some(revisions), None)
             if args.strict && revisions.first() > current_revision(client, prefix).await? =>
