@@ -52,6 +52,7 @@ pub async fn play(random: StdRng) -> Result<String> {
         .await?;
 
     let ended = expire_on_time(&run).await?;
+    log_in_repeatedly(&run, &ended).await?;
     cut_a_follower_off(&mut run).await?;
     lose_the_quorum(&mut run).await?;
     suffer_faults(&mut run, &ended).await?;
@@ -84,6 +85,18 @@ async fn expire_on_time(run: &Run) -> Result<String> {
     let ((), mut ended) = tokio::try_join!(use_rarely, leave_idle)?;
     expect_everywhere(run, &streamed, Answer::Accepted).await.context("a stream's token")?;
     ended.pop().context("a token")
+}
+
+/// A login returns the token that it was sent with, and counts as its use, unless that token has `ended`.
+async fn log_in_repeatedly(run: &Run, ended: &str) -> Result<()> {
+    let token = log_in(run).await?;
+    for way in run.ways.iter().take(2) {
+        ensure!(log_in_again(way, ended).await? != ended, "an ended token has come back");
+        sleep(LIFETIME.mul_f64(0.8)).await;
+        ensure!(log_in_again(way, &token).await? == token, "a login has replaced a valid token");
+    }
+    expect_everywhere(run, &token, Answer::Accepted).await.context("after repeated logins")?;
+    expect_everywhere(run, ended, Answer::Invalid).await.context("after repeated logins")
 }
 
 /// A member that is cut off serves the token that is in use there, and cannot judge the other one.
@@ -168,6 +181,12 @@ async fn log_in(run: &Run) -> Result<String> {
     let login = AuthenticateRequest { name: USER.into(), password: "pw".into() };
     let mut auth = AuthClient::new(connect(&run.ways[0]).await?);
     Ok(auth.authenticate(login).await?.into_inner().token)
+}
+
+async fn log_in_again(way: &Way, token: &str) -> Result<String> {
+    let login = AuthenticateRequest { name: USER.into(), password: "pw".into() };
+    let mut auth = AuthClient::new(connect(way).await?);
+    Ok(auth.authenticate(with_token(login, token)?).await?.into_inner().token)
 }
 
 fn with_token<T>(message: T, token: &str) -> Result<Request<T>> {

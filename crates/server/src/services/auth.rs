@@ -153,15 +153,15 @@ pub(crate) async fn authenticate(
     call: Call,
     request: AuthenticateRequest,
 ) -> Result<AuthenticateResponse> {
-    let (token, revision) = new_token(&call, request).await?;
+    let (token, revision) = log_in(&call, request).await?;
     Ok(AuthenticateResponse { header: Some(call.member.header(revision)), token })
 }
 
 /// Checks a password. Returns a token and the store's revision.
 ///
 /// The error does not reveal whether the name or the password is wrong. Differs from etcd, which has a
-/// separate error for a user without a password.
-async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
+/// separate error for a user without a password, and always issues a new token.
+async fn log_in(call: &Call, request: AuthenticateRequest) -> Result<(String, i64)> {
     let member = &call.member;
     member.check_reachable()?;
     member.read_barrier().await?;
@@ -185,9 +185,12 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         let hash = view.password_hash(&name);
         let revision = view.revision();
         drop(view);
+        let login =
+            Login { user: &name, hash: hash.as_deref().unwrap_or_default(), password: &password };
+        let previous = previous_token(call, &login);
         if hash.is_none() || hash != checked {
-            verify_password(call, &name, &password, hash.as_deref()).await?;
-            checked = hash;
+            verify_password(call, &name, &password, hash.as_deref(), previous.is_some()).await?;
+            checked.clone_from(&hash);
         }
         if !replicated {
             let token = sign(call, name.clone(), revision).await?;
@@ -197,10 +200,13 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
             }
             continue;
         }
+        if let Some(token) = previous
+            && can_reuse_token(call, &name, revision)
+        {
+            return Ok((token.to_owned(), member.store.current_revision()));
+        }
         let secret = adopted.clone().map_or_else(simple::new_secret, Ok)?;
         let level = kvd_state::apply::protocol_level(&member.store);
-        let hash = checked.as_deref().unwrap_or_default();
-        let login = Login { user: &name, hash, password: &password };
         let request = login_command(&login, &secret, adopted.is_some(), revision, level)?;
         // Queue with the user's writes, so that a flood of logins does not delay those of other users.
         match member.submit(ClientId::new(Some(&name), &call.peer), None, request).await {
@@ -221,6 +227,24 @@ async fn new_token(call: &Call, request: AuthenticateRequest) -> Result<(String,
         }
     }
     Err(WireError::Timeout.into())
+}
+
+/// Returns the call's token if it was issued for the same `login`. etcd's Go client logs in for every stream,
+/// and sends its previous token along.
+fn previous_token<'a>(call: &'a Call, login: &Login<'_>) -> Option<&'a str> {
+    let token = call.credentials.token.as_deref()?;
+    SentToken::parse(token)?.was_issued_for(&call.member.store, login).then_some(token)
+}
+
+/// Returns true if any other call would accept the call's token for `user`, whose password was verified at
+/// `auth_revision`. The lookup counts as use of the token. During a migration, every login gets a new token.
+fn can_reuse_token(call: &Call, user: &str, auth_revision: u64) -> bool {
+    let member = &call.member;
+    if member.upstream.get().is_some() {
+        return false;
+    }
+    let caller = member.auth.identify(&call.credentials, member.raft.applied_index());
+    matches!(caller, Ok(Some(caller)) if *caller.user == *user && caller.revision == auth_revision)
 }
 
 /// Returns the command that registers the token with `secret`, for a password that was verified at
@@ -249,13 +273,10 @@ async fn verify_password(
     user: &str,
     password: &str,
     hash: Option<&[u8]>,
+    has_previous_token: bool,
 ) -> Result<()> {
-    let member = &call.member;
-    // etcd's Go client sends its previous token with each login.
-    let previous_token = call.credentials.token.as_deref().and_then(SentToken::parse);
-    let login = Login { user, hash: hash.unwrap_or_default(), password };
-    let proof = || previous_token.is_some_and(|token| token.was_issued_for(&member.store, &login));
-    let passwords = &member.requests.passwords;
+    let proof = || has_previous_token;
+    let passwords = &call.member.requests.passwords;
     match passwords.verify_with_proof(call.client(), user, password, hash, proof).await? {
         PasswordCheck::Accepted => Ok(()),
         PasswordCheck::Rejected { delay } => {

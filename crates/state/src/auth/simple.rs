@@ -6,7 +6,7 @@
 //!
 //! Beside the digest, the members store a MAC of the password that is keyed by the secret. A client that
 //! logs in again with the token and the same password therefore needs no bcrypt, even at a member that has
-//! just started.
+//! just started. It gets the same token back, so the login needs no log entry either.
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use aws_lc_rs::hmac;

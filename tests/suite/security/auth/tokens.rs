@@ -10,7 +10,10 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_api::pb::authpb::permission::Type;
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
-use kvd_api::pb::etcdserverpb::{AlarmRequest, AlarmType, AuthUserDeleteRequest, RangeRequest};
+use kvd_api::pb::etcdserverpb::{
+    AlarmRequest, AlarmType, AuthDisableRequest, AuthEnableRequest, AuthUserChangePasswordRequest,
+    AuthUserDeleteRequest, RangeRequest,
+};
 use kvd_state::auth::simple::SentToken;
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::member::Member;
@@ -103,6 +106,60 @@ async fn a_token_arrives_with_a_snapshot_and_survives_a_crash_of_all_members() -
         assert_eq!(refusal(read_locally(&alice, member).await?), INVALID);
     }
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_repeated_login_returns_its_token_until_that_has_ended() -> Result<()> {
+    const LOGINS: &str = "etcd_server_apply_duration_seconds_count{op=\"Authenticate\"";
+    let mut cluster = Cluster::start(3, &[CHEAP[0], CHEAP[1], LONG_ELECTION_TIMEOUT]).await?;
+    let leader = cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    wait_for_stored_tokens(&cluster.members[leader]).await?;
+    let root = Session::enable(&cluster.members[leader]).await?;
+    root.add_user("alice", "root").await?;
+    let alice = Session::of(&cluster.members[leader], "alice").await?;
+    cluster.members[follower].kill()?;
+    cluster.restart(follower).await?;
+    let logins = cluster.members[leader].metric(LOGINS)?;
+    for member in &cluster.members {
+        let token = alice.at(member).await?.log_in_again("alice", PASSWORD).await?;
+        assert_eq!(Some(token), alice.token);
+    }
+    assert_eq!(cluster.members[leader].metric(LOGINS)?, logins);
+
+    let mut alice = alice.at(&cluster.members[follower]).await?;
+    for password in ["wrong", ""] {
+        let refused = refusal(alice.log_in_again("alice", password).await);
+        ensure!(refused.contains("authentication failed"), "{refused}");
+    }
+    // Root has the same password, but must not get alice's token.
+    assert_ne!(Some(alice.log_in_again("root", PASSWORD).await?), alice.token);
+    assert_ne!(Some(alice.authenticate("alice", PASSWORD).await?), alice.token);
+
+    let name = String::from("alice");
+    let change = AuthUserChangePasswordRequest {
+        name: name.clone(),
+        password: PASSWORD.into(),
+        ..Default::default()
+    };
+    root.auth().user_change_password(root.with(change)).await?;
+    alice = replace_ended_token(&alice).await.context("after a password change")?;
+    root.auth().user_delete(root.with(AuthUserDeleteRequest { name })).await?;
+    ensure!(alice.log_in_again("alice", PASSWORD).await.is_err(), "a deleted user has logged in");
+    root.add_user("alice", "root").await?;
+    alice = replace_ended_token(&alice).await.context("after a deletion")?;
+    root.auth().auth_disable(root.with(AuthDisableRequest {})).await?;
+    root.auth().auth_enable(AuthEnableRequest {}).await?;
+    replace_ended_token(&alice).await.context("after authentication was off").map(drop)
+}
+
+/// Logs alice in with a token that has ended. She must get another one, and only that one may work.
+async fn replace_ended_token(ended: &Session) -> Result<Session> {
+    let token = Some(ended.log_in_again("alice", PASSWORD).await?);
+    let session = Session { token, ..ended.clone() };
+    session.get("k").await?;
+    assert_eq!(refusal(ended.get("k").await), INVALID);
+    Ok(session)
 }
 
 /// A new cluster stores tokens once it has raised its protocol level.
