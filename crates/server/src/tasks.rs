@@ -10,7 +10,7 @@ use kvd_member::cluster::damage::{self, Monitor};
 use kvd_member::cluster::lease::expiry_loop;
 use kvd_member::cluster::{compactor, corruption, no_space, protocol, tokens};
 use kvd_member::replica::context::MemberContext;
-use kvd_member::replica::shortage;
+use kvd_member::replica::{leaderless, shortage};
 use kvd_telemetry::metrics::SAMPLE_INTERVAL;
 
 use self::raft_status::watch_status;
@@ -26,6 +26,7 @@ pub(crate) fn start(
     let member = || Arc::clone(&features.member);
     for (name, task) in [
         ("raft status", watch_status(member(), Arc::clone(supervisor)).boxed()),
+        ("leader check", leaderless::run(member())),
         ("lease expiry", expiry_loop::run(member())),
         ("compaction", compactor::run(member())),
         ("disk space", no_space::run(member())),

@@ -24,6 +24,7 @@ mod kvctl_shells;
 mod kvctl_text;
 mod kvctl_undo;
 mod lease;
+mod lease_streams;
 mod lists;
 mod lock;
 mod overload;

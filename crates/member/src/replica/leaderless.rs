@@ -2,13 +2,18 @@
 //!
 //! Calls that require a leader wait for one for as long as an election may take. That time counts from the
 //! loss of the leader, so a member that has long been without a quorum refuses such calls at once.
+//!
+//! Open streams that require a leader share one timer ([`run`]), so an idle stream never wakes the member.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use kvd_base::log_limit::LogLimit;
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 
@@ -21,11 +26,12 @@ static LINES: LogLimit = LogLimit::new(1, Duration::from_secs(10));
 pub struct Leaderless {
     /// `None` while there is a leader.
     since: Mutex<Option<Instant>>,
+    too_long: watch::Sender<()>,
 }
 
 impl Leaderless {
     pub(crate) fn new() -> Leaderless {
-        Leaderless { since: Mutex::new(Some(Instant::now())) }
+        Leaderless { since: Mutex::new(Some(Instant::now())), too_long: watch::Sender::new(()) }
     }
 
     /// Records whether a leader is known. Repeated calls without a leader keep the time of the first.
@@ -38,6 +44,26 @@ impl Leaderless {
     pub fn since(&self) -> Instant {
         self.since.lock().unwrap_or_else(Instant::now)
     }
+
+    /// Returns a receiver that wakes once per election timeout while there has been no leader for too long.
+    pub fn subscribe(&self) -> watch::Receiver<()> {
+        self.too_long.subscribe()
+    }
+}
+
+/// Checks for a leader once per election timeout, and wakes the subscribers after [`NO_LEADER_MAX`] misses in
+/// a row. It counts checks instead of time, so that a pause of this process closes no stream. Never returns.
+pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let mut misses = 0_u32;
+        loop {
+            sleep(member.config.election_timeout).await;
+            misses = if member.raft.leader().is_some() { 0 } else { misses.saturating_add(1) };
+            if misses >= NO_LEADER_MAX {
+                member.leaderless.too_long.send_replace(());
+            }
+        }
+    })
 }
 
 impl MemberContext {

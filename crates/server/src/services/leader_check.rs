@@ -18,6 +18,7 @@ use http::HeaderMap;
 use kvd_api::error::WireError;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::leaderless::NO_LEADER_MAX;
+use tokio::sync::watch;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at, sleep, timeout_at};
 use tonic::Status;
 
@@ -51,8 +52,7 @@ pub(crate) async fn wait_for_leader(member: &MemberContext) -> Result<(), WireEr
 /// Detects for one stream that the member has had no leader for several election timeouts in a row.
 pub(crate) struct LeaderCheck {
     member: Arc<MemberContext>,
-    ticks: Interval,
-    missed: u32,
+    too_long: watch::Receiver<()>,
 }
 
 impl LeaderCheck {
@@ -60,20 +60,14 @@ impl LeaderCheck {
     pub(crate) fn wanted(call: &Call) -> Option<LeaderCheck> {
         call.wants_leader.then(|| LeaderCheck {
             member: Arc::clone(&call.member),
-            ticks: every(call.member.config.election_timeout),
-            missed: 0,
+            too_long: call.member.leaderless.subscribe(),
         })
     }
 
     /// Waits until there has been no leader for too long.
     pub(crate) async fn lost(mut self) {
-        while self.missed < NO_LEADER_MAX {
-            self.ticks.tick().await;
-            self.missed = match self.member.raft.leader() {
-                None => self.missed + 1,
-                Some(_) => 0,
-            };
-        }
+        // A stream is not polled while its client does not read, so the leader may have returned meanwhile.
+        while self.too_long.changed().await.is_ok() && self.member.raft.leader().is_some() {}
     }
 }
 
