@@ -222,6 +222,11 @@ hogs: ## Test the memory cap with greedy clients
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
 
+# kvctl keeps a watch, a lease and a lock through idle timeouts, crashes and a rolling restart. Requires haproxy and nginx.
+proxies: ## Run kvctl behind HAProxy and nginx
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test clients
+	$(CARGO) test --workspace --test clients -- --include-ignored proxies:: $(TEST_ARGS)
+
 # The tests of the suite `clusters` that take too long for CI.
 slow-clusters: ## Kill members as they leave, and send a large snapshot
 	$(CARGO) test --workspace --no-run

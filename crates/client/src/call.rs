@@ -6,9 +6,9 @@ use std::sync::{Mutex, PoisonError};
 
 use futures_util::FutureExt as _;
 use prost::Message;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+use crate::proxy::CheckedChannel;
 use crate::retry::Attempt;
 
 /// Sends a request again. Hides the kind of the request from the code that connects and retries, which would
@@ -18,7 +18,7 @@ pub(crate) trait Repeat: Sync {
     fn size(&self) -> usize;
 
     /// Sends the message with the metadata of `head`, and keeps the response.
-    fn attempt(&self, channel: Channel, head: Request<()>) -> Attempt<'_>;
+    fn attempt(&self, channel: CheckedChannel, head: Request<()>) -> Attempt<'_>;
 }
 
 /// A message, the function that sends it, and its response.
@@ -46,14 +46,14 @@ impl<M, T, S, F> Repeat for Call<M, T, S>
 where
     M: Message + Clone,
     T: Send,
-    S: Fn(Channel, Request<M>) -> F + Sync,
+    S: Fn(CheckedChannel, Request<M>) -> F + Sync,
     F: Future<Output = std::result::Result<Response<T>, Status>> + Send + 'static,
 {
     fn size(&self) -> usize {
         self.message.encoded_len()
     }
 
-    fn attempt(&self, channel: Channel, head: Request<()>) -> Attempt<'_> {
+    fn attempt(&self, channel: CheckedChannel, head: Request<()>) -> Attempt<'_> {
         let request = head.map(|()| self.message.clone());
         let answered = (self.send)(channel, request).map(|answered| {
             let answer = answered?.into_inner();

@@ -32,6 +32,7 @@ use crate::endpoint::{Endpoint, Security};
 use crate::error::{Attempt, Error, Result, root_cause};
 use crate::liveness::Liveness;
 use crate::pause::jittered;
+use crate::proxy::CheckedChannel;
 use crate::tls::TlsOptions;
 
 /// Pause before a failed endpoint is dialled again in the background, first and longest.
@@ -109,13 +110,23 @@ struct SlotState {
 /// A connection that a request may use.
 #[derive(Clone, Debug)]
 pub(crate) struct Connection {
-    pub(crate) channel: Channel,
+    channel: Channel,
     pub(crate) liveness: Arc<Liveness>,
     slot: Arc<Slot>,
     generation: u64,
 }
 
 impl Connection {
+    /// Returns the channel for a plain HTTP request.
+    pub(crate) fn unchecked_channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
+    /// Returns the channel for a gRPC call.
+    pub(crate) fn channel(&self) -> CheckedChannel {
+        CheckedChannel(self.channel.clone())
+    }
+
     /// Returns the endpoint as it was given.
     pub(crate) fn endpoint(&self) -> &str {
         self.slot.route.endpoint.as_str()
@@ -497,7 +508,8 @@ fn is_refusal(error: &(dyn StdError + 'static)) -> bool {
     false
 }
 
-/// Asks for the server's health. Any answer will do, even one that the service does not exist.
+/// Asks for the server's health. Any answer will do, even one that the service does not exist, or an error
+/// page: a proxy may forward only etcd's own services.
 async fn greet(channel: Channel) -> std::result::Result<(), Status> {
     let mut grpc = tonic::client::Grpc::new(channel);
     if grpc.ready().await.is_err() {

@@ -30,6 +30,7 @@ use crate::error::{Error, Result, root_cause};
 use crate::login::{Authenticator, Credentials, Token};
 use crate::namespace::Namespace;
 use crate::observed::{Observer, RequestReport};
+use crate::proxy::CheckedChannel;
 use crate::retry::{self, Refusals, Rule, SendCondition};
 use crate::shared::Shared;
 #[cfg(feature = "tls")]
@@ -353,19 +354,22 @@ impl Client {
         self.shared.current().dial.dial_timeout
     }
 
-    pub(crate) fn kv_stub(&self, channel: Channel) -> KvClient<Channel> {
+    pub(crate) fn kv_stub(&self, channel: CheckedChannel) -> KvClient<CheckedChannel> {
         KvClient::new(channel)
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max)
     }
 
-    pub(crate) fn lease_stub(&self, channel: Channel) -> LeaseClient<Channel> {
+    pub(crate) fn lease_stub(&self, channel: CheckedChannel) -> LeaseClient<CheckedChannel> {
         LeaseClient::new(channel)
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max)
     }
 
-    pub(crate) fn maintenance_stub(&self, channel: Channel) -> MaintenanceClient<Channel> {
+    pub(crate) fn maintenance_stub(
+        &self,
+        channel: CheckedChannel,
+    ) -> MaintenanceClient<CheckedChannel> {
         MaintenanceClient::new(channel)
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max)
@@ -393,7 +397,7 @@ impl Client {
         &self,
         rule: Rule,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F + Sync,
+        send: impl Fn(CheckedChannel, Request<M>) -> F + Sync,
     ) -> Result<T>
     where
         M: Message + Clone,
@@ -474,7 +478,7 @@ impl Client {
     pub(crate) async fn streaming<M, T, F>(
         &self,
         message: M,
-        send: impl Fn(Channel, Request<M>) -> F,
+        send: impl Fn(CheckedChannel, Request<M>) -> F,
     ) -> Result<T>
     where
         M: Message + Clone,
@@ -486,17 +490,15 @@ impl Client {
             let token = self.who().await?;
             let connection = self.balancer().connect(deadline).await?;
             let request = self.metadata(Request::new(message.clone()), token.as_ref());
-            match send(connection.channel.clone(), request).await {
+            match send(connection.channel(), request).await {
                 Ok(answer) => return Ok(answer.into_inner()),
-                Err(status) if retry::never_answered(&status) => {
-                    connection.failed();
-                    if Instant::now() >= deadline {
-                        return Err(retry::stream_failed(&status, connection.endpoint()));
-                    }
-                }
                 Err(status) => {
-                    let error = retry::from_status(&status);
-                    if self.can_avoid_learner(&error) && Instant::now() < deadline {
+                    if retry::never_answered(&status) {
+                        connection.failed();
+                    }
+                    let error = retry::stream_failed(&status, connection.endpoint());
+                    let may_reopen = retry::may_reopen(&status) || self.can_avoid_learner(&error);
+                    if may_reopen && Instant::now() + retry::BACKOFF < deadline {
                         tokio::time::sleep(retry::BACKOFF).await;
                         continue;
                     }
@@ -523,7 +525,7 @@ impl Client {
             requests.recv().await.map(|request| (request, requests))
         });
         let request = self.metadata(Request::new(requests), token.as_ref());
-        let mut stub = WatchClient::new(connection.channel.clone())
+        let mut stub = WatchClient::new(connection.channel())
             .max_decoding_message_size(self.receive_bytes_max)
             .max_encoding_message_size(self.send_bytes_max);
         let deadline = self.deadline();

@@ -23,7 +23,8 @@ pub struct Attempt {
 /// methods classify it.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum Error {
-    /// The server answered with an error. The texts of etcd's own errors are kept to the letter.
+    /// The server answered with an error. The texts of etcd's own errors are kept to the letter. A
+    /// proxy's refusal (HTTP 4xx) has the code `Internal`.
     #[error("{}", etcd_text(*code, message))]
     Etcd {
         /// The gRPC code.
@@ -42,7 +43,8 @@ pub enum Error {
     /// The deadline passed after the request was sent. It may have taken effect.
     #[error("context deadline exceeded")]
     DeadlineExceeded,
-    /// The connection broke after the request was sent. It may have taken effect.
+    /// The connection broke after the request was sent, or a proxy ended the call. The request may have taken
+    /// effect.
     #[error("connection to {endpoint} was lost: {reason}")]
     ConnectionLost {
         /// The endpoint as it was given.

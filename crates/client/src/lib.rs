@@ -11,7 +11,8 @@
 //!
 //! The client never repeats a write that may have reached a server. If the connection breaks or the
 //! deadline passes, the write's fate is unknown, and the program gets an error that says so. Reads are
-//! repeated until the deadline while a server is unavailable.
+//! repeated until the deadline while a server is unavailable. A proxy that ends a stream, or answers with
+//! HTTP 5xx, counts as a broken connection.
 //!
 //! A client with several endpoints leaves a member that has been silent for 1.4 s, if another one answers.
 //! Reads, renewals and watches go on there. A write to the silent member fails with an unknown fate, but not
@@ -62,6 +63,7 @@ mod login;
 mod namespace;
 mod observed;
 mod pause;
+mod proxy;
 mod retry;
 mod services;
 mod shared;

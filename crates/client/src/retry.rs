@@ -5,6 +5,11 @@
 //! | no connection could be made | not sent | again | again |
 //! | the connection broke | unknown | again, elsewhere | reported |
 //! | the member [fell silent](crate::liveness) | unknown | again, elsewhere | reported |
+//! | a [proxy](crate::proxy) ended the stream | unknown | again, elsewhere | reported |
+//! | a proxy answered 502, 503 or 504 | unknown | again, elsewhere | reported |
+//! | a proxy answered 429 | refused | again | reported |
+//! | a proxy answered another 4xx | refused | reported | reported |
+//! | a proxy sent any other page | unknown | reported | reported |
 //! | a server answered Unavailable | unknown | again | reported |
 //! | a member without a vote refused | not sent | again, elsewhere | again, elsewhere |
 //! | a server answered anything else | answered | reported | reported |
@@ -12,6 +17,8 @@
 //!
 //! An Unavailable answer to a write counts as unknown: etcd sends it for `request timed out`, after
 //! which the entry may still commit. Only "no connection" is certain.
+//!
+//! Every error that a proxy causes is [temporary](Error::is_temporary), so watches and waiting locks go on.
 //!
 //! A request pauses for about 25 ms, with jitter, after each majority of the endpoints that failed.
 //! It is sent at most 100 times and never after its deadline.
@@ -26,12 +33,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kvd_api::error::WireError;
 use tokio::time::{Instant, sleep_until, timeout_at};
-use tonic::transport::Channel;
+use tonic::codegen::http::StatusCode;
 use tonic::{Code, ConnectError, Status};
 
 use crate::channel::{Balancer, Connection};
 use crate::error::{Error, Result, code_name, root_cause};
 use crate::pause::jittered;
+use crate::proxy::{CheckedChannel, Interference};
 
 /// Maximum number of times that one request is sent.
 const ATTEMPTS_MAX: usize = 100;
@@ -65,6 +73,8 @@ enum Fate {
     NotSent,
     /// The connection broke after the request was sent.
     Lost,
+    /// A proxy answered with an error page.
+    Page(StatusCode),
     /// The server cannot serve at the moment.
     Unavailable,
     /// The member has no vote and refused; another one must be asked.
@@ -72,12 +82,24 @@ enum Fate {
     Answered,
 }
 
+impl Fate {
+    /// Returns true if the way to the server has failed, so that the connection should be replaced.
+    fn is_connection_failure(self) -> bool {
+        match self {
+            Fate::NotSent | Fate::Lost => true,
+            Fate::Page(status) => !status.is_client_error(),
+            Fate::Unavailable | Fate::Learner | Fate::Answered => false,
+        }
+    }
+}
+
 /// Looks up the table above.
 fn may_retry(rule: Rule, fate: Fate) -> bool {
     match (fate, rule) {
         (Fate::NotSent | Fate::Learner, _) => true,
         (Fate::Lost | Fate::Unavailable, Rule::Repeatable) => true,
-        (Fate::Lost | Fate::Unavailable, Rule::AtMostOnce) => false,
+        (Fate::Page(status), Rule::Repeatable) => matches!(status.as_u16(), 429 | 502..=504),
+        (Fate::Lost | Fate::Unavailable | Fate::Page(_), Rule::AtMostOnce) => false,
         (Fate::Answered, _) => false,
     }
 }
@@ -99,14 +121,22 @@ fn fate_of(status: &Status) -> Fate {
         if err.is::<ConnectError>() {
             return Fate::NotSent;
         }
+        if let Some(Interference::Page(status)) = err.downcast_ref() {
+            return Fate::Page(*status);
+        }
         source = err.source();
     }
     Fate::Lost
 }
 
-/// Returns true if the connection failed, and false if a server answered.
+/// Returns true if the connection failed, and false if a server answered or a proxy refused the request.
 pub(crate) fn never_answered(status: &Status) -> bool {
-    matches!(fate_of(status), Fate::NotSent | Fate::Lost)
+    fate_of(status).is_connection_failure()
+}
+
+/// Returns true if a download that could not begin may be requested again.
+pub(crate) fn may_reopen(status: &Status) -> bool {
+    status.source().is_some() && may_retry(Rule::Repeatable, fate_of(status))
 }
 
 /// One attempt to send a request. It keeps the response.
@@ -118,7 +148,7 @@ pub(crate) async fn run<'a>(
     rule: Rule,
     bytes: usize,
     deadline: Instant,
-    send: impl Fn(Channel) -> Attempt<'a>,
+    send: impl Fn(CheckedChannel) -> Attempt<'a>,
 ) -> Result<()> {
     let started = Instant::now();
     let mut attempt = 0;
@@ -128,7 +158,7 @@ pub(crate) async fn run<'a>(
         let _unanswered = connection.liveness.note_request(bytes);
         let outcome = tokio::select! {
             biased;
-            outcome = timeout_at(deadline, send(connection.channel.clone())) => outcome,
+            outcome = timeout_at(deadline, send(connection.channel())) => outcome,
             error = give_up(balancer, &connection, rule, deadline) => match rule {
                 Rule::Repeatable => continue,
                 Rule::AtMostOnce => return Err(error),
@@ -146,7 +176,7 @@ pub(crate) async fn run<'a>(
             Err(status) => status,
         };
         let fate = fate_of(&status);
-        if matches!(fate, Fate::NotSent | Fate::Lost) {
+        if fate.is_connection_failure() {
             connection.failed();
         }
         attempt += 1;
@@ -244,19 +274,19 @@ fn into_error(
                 reason: root_cause(&status),
             }],
         },
-        Fate::Lost => {
-            Error::ConnectionLost { endpoint: endpoint.to_owned(), reason: root_cause(&status) }
-        }
-        Fate::Unavailable | Fate::Learner | Fate::Answered => from_status(&status),
+        _ => stream_failed(&status, endpoint),
     }
 }
 
-/// Converts a server's response into an error.
+/// Converts a server's response, or a proxy's refusal, into an error.
 pub(crate) fn from_status(status: &Status) -> Error {
     if let Some(text) = too_large(status) {
         return Error::Etcd { code: Code::ResourceExhausted, message: text };
     }
-    Error::Etcd { code: status.code(), message: status.message().to_owned() }
+    // gRPC's own codes for 401, 403 and 404 would end watches, and blame the user's rights or the server.
+    let code =
+        if matches!(fate_of(status), Fate::Page(_)) { Code::Internal } else { status.code() };
+    Error::Etcd { code, message: status.message().to_owned() }
 }
 
 /// Returns the usual gRPC text for a response above the client's limit, which tonic words
@@ -270,13 +300,12 @@ fn too_large(status: &Status) -> Option<String> {
 
 /// Converts the end of a stream with a deadline into an error.
 pub(crate) fn stream_error(status: Status, endpoints: &str, deadline: Instant) -> Error {
-    let fate = if status.source().is_some() { Fate::Lost } else { Fate::Answered };
-    into_error(status, fate, endpoints, deadline, Instant::now())
+    into_error(status, Fate::Lost, endpoints, deadline, Instant::now())
 }
 
 /// Converts the end of a stream without a deadline into an error.
 pub(crate) fn stream_failed(status: &Status, endpoints: &str) -> Error {
-    if status.source().is_some() {
+    if never_answered(status) {
         return Error::ConnectionLost {
             endpoint: endpoints.to_owned(),
             reason: root_cause(status),

@@ -30,6 +30,7 @@ mod lock;
 mod overload;
 mod parity;
 mod pipelining;
+mod proxies;
 mod services;
 mod tls_surge;
 mod ui;

@@ -7,12 +7,13 @@ use prost::Message;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
+
+use crate::proxy::CheckedChannel;
 
 /// Calls the RPC at `path` once.
 pub(crate) fn call<M: Message, T: Message + Default>(
-    grpc: Grpc<Channel>,
+    grpc: Grpc<CheckedChannel>,
     path: &'static str,
     request: Request<M>,
 ) -> impl Future<Output = Result<Response<T>, Status>> + use<M, T> {
@@ -24,7 +25,7 @@ pub(crate) fn call<M: Message, T: Message + Default>(
 }
 
 fn send(
-    mut grpc: Grpc<Channel>,
+    mut grpc: Grpc<CheckedChannel>,
     path: &'static str,
     request: Request<Vec<u8>>,
 ) -> BoxFuture<'static, Result<Bytes, Status>> {

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb as pb;
 use kvd_api::pb::etcdserverpb::kv_server::{Kv, KvServer};
@@ -227,6 +229,32 @@ async fn refuser() -> (SocketAddr, Arc<AtomicUsize>) {
     (address, refused)
 }
 
+/// Answers every RPC with the head of a gRPC response, `data`, and a `grpc-status` if there is one. Counts
+/// the RPCs.
+async fn truncator(data: &'static [u8], code: Option<Code>) -> (SocketAddr, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+    let address = listener.local_addr().expect("address");
+    let requests = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&requests);
+    let truncate = tower::service_fn(move |request: http::Request<Body>| {
+        if !request.uri().path().starts_with("/grpc.health") {
+            counter.fetch_add(1, Ordering::SeqCst);
+        }
+        let trailers = code.map(|code| [(Status::GRPC_STATUS, (code as i32).into())]);
+        let trailers = trailers.map(|fields| Frame::trailers(fields.into_iter().collect()));
+        let frames = [Frame::data(bytes::Bytes::from_static(data))].into_iter().chain(trailers);
+        let body = StreamBody::new(tokio_stream::iter(frames.map(Ok::<_, Infallible>)));
+        let response = http::Response::builder().header("content-type", "application/grpc");
+        ready(response.body(Body::new(body)))
+    });
+    let serve = tonic::transport::Server::builder()
+        .layer(tower::layer::layer_fn(move |_: Routes| truncate.clone()))
+        .add_routes(Routes::default())
+        .serve_with_incoming(TcpListenerStream::new(listener));
+    tokio::spawn(serve);
+    (address, requests)
+}
+
 /// A port on which nothing listens.
 async fn nobody() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
@@ -374,6 +402,29 @@ async fn a_write_on_a_connection_that_breaks_is_reported_not_repeated() {
     assert!(err.is_fate_unknown());
     assert_eq!(dying.requests(), 1);
     assert_eq!(healthy.requests(), put, "the lost write was sent again");
+}
+
+#[tokio::test]
+async fn a_truncated_response_leaves_the_fate_unknown_and_is_temporary() {
+    const PART: &[u8] = &[0, 0, 0, 0, 9, 1];
+    const EMPTY_MESSAGE: &[u8] = &[0; 5];
+    for (data, code) in
+        [(&[][..], None), (PART, None), (EMPTY_MESSAGE, None), (PART, Some(Code::Unavailable))]
+    {
+        let (address, requests) = truncator(data, code).await;
+        let put = client(&[address], LONG).put("a", "1", PutOptions::new()).await;
+        let err = put.expect_err("truncated");
+        assert!(err.is_fate_unknown() && err.is_temporary(), "{data:?}: {err:?}");
+        assert_eq!(requests.load(Ordering::SeqCst), 1);
+    }
+}
+
+#[tokio::test]
+async fn the_code_unknown_from_a_server_is_final() {
+    let (address, requests) = truncator(&[], Some(Code::Unknown)).await;
+    let err = client(&[address], LONG).get("a", GetOptions::new()).await.expect_err("refused");
+    assert!(err.code() == Some(Code::Unknown) && !err.is_temporary(), "{err:?}");
+    assert_eq!(requests.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test]

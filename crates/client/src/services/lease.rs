@@ -20,11 +20,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
-use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::proxy::CheckedChannel;
 use crate::retry::Rule;
 
 /// Time between the starts of two attempts to renew a lease.
@@ -128,7 +128,7 @@ impl Client {
 
 /// Opens a stream, sends one renewal and returns the response, or `None` if the server ends the stream.
 async fn renew_on_stream(
-    mut stub: LeaseClient<Channel>,
+    mut stub: LeaseClient<CheckedChannel>,
     request: Request<LeaseKeepAliveRequest>,
 ) -> std::result::Result<Response<Option<LeaseKeepAliveResponse>>, Status> {
     let (hold_open, closed) = oneshot::channel::<()>();

@@ -87,7 +87,7 @@ impl Client {
             .body(Body::empty())
             .map_err(|error| connection.explain_loss(error.to_string()))?;
         let asking = async {
-            let mut channel = connection.channel.clone();
+            let mut channel = connection.unchecked_channel();
             let ready = channel
                 .ready()
                 .await

@@ -7,11 +7,14 @@
 
 use std::ffi::OsString;
 
-use kvd_client::{Election, GetOptions, Session as Lease};
+use kvd_client::{Election, GetOptions, GetResponse, Observer, Session as Lease};
+use tokio::time::sleep;
 
 use super::ownership;
+use super::resuming_watch::{RETRY_PAUSE, is_transient};
 use crate::args::{ElectArgs, Globals};
 use crate::commands::child::SignalListener;
+use crate::commands::outage::notify;
 use crate::commands::{Session, bytes};
 use crate::failure::{Failure, Outcome};
 use crate::print::{Streams, to_range_response};
@@ -52,7 +55,7 @@ async fn observe(
     loop {
         tokio::select! {
             _ = signals.next() => return Ok(()),
-            next = observer.next() => match next {
+            next = next_leader(&mut observer) => match next {
                 Ok(leader) => {
                     session.printer.get(to, &to_range_response(leader))?;
                     to.out.flush()?;
@@ -63,6 +66,23 @@ async fn observe(
                     return Err(Failure::error("elect: observer lost").with_details(details));
                 }
             }
+        }
+    }
+}
+
+/// Returns the observer's next value. Like a watch, it waits for a server indefinitely.
+async fn next_leader(observer: &mut Observer) -> kvd_client::Result<GetResponse> {
+    let mut is_reported = false;
+    loop {
+        match observer.next().await {
+            Err(error) if is_transient(&error) => {
+                if !is_reported {
+                    notify(&format!("Waiting for a server: {error}"));
+                    is_reported = true;
+                }
+                sleep(RETRY_PAUSE).await;
+            }
+            result => return result,
         }
     }
 }
