@@ -71,6 +71,12 @@ impl JsonStream {
         Ok(bytes)
     }
 
+    /// Waits until the next chunk or frame has begun to arrive.
+    pub async fn wait_for_data(&mut self) -> Result<()> {
+        timeout(DEADLINE, self.socket.fill_buf()).await??;
+        Ok(())
+    }
+
     /// Like [`Self::next`], at a steady rate.
     pub async fn next_slowly(&mut self, bytes_per_second: usize) -> Result<Vec<u8>> {
         let mut bytes = vec![0; timeout(DEADLINE, self.read_length()).await??];

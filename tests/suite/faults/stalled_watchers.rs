@@ -1,7 +1,7 @@
 //! Watchers that stop reading, during a [large deletion](super::large_deletes) or while they catch up, cost
 //! little memory and block no other watcher.
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
@@ -266,6 +266,42 @@ async fn a_slow_json_watcher_keeps_its_connection_while_memory_is_short() -> Res
     // At this rate, the member's socket accepts nothing for about 5 seconds.
     let messages = try_join_all(watchers.iter_mut().map(|it| it.next_slowly(40_000))).await?;
     ensure!(messages.iter().all(|message| message.len() > 400_000));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_json_client_does_not_delay_grpc_watchers() -> Result<()> {
+    // The key is `e/1` and the election's name is `e`, in Base64.
+    let watch = r#"{"create_request":{"key":"ZS8x"}}"#;
+    tokio::try_join!(
+        watch_beside_slow_client(Protocol::Http, "/v3/watch", watch),
+        watch_beside_slow_client(Protocol::WebSocket, "/v3/watch", watch),
+        watch_beside_slow_client(Protocol::Http, "/v3/election/observe", r#"{"name":"ZQ=="}"#),
+    )?;
+    Ok(())
+}
+
+async fn watch_beside_slow_client(protocol: Protocol, path: &str, request: &str) -> Result<()> {
+    // The member is always above this limit.
+    let arguments = ["--memory-limit=1000000", "--max-request-bytes=8000000"];
+    let cluster = Cluster::start(1, &arguments).await?;
+    let member = &cluster.members[0];
+    member.put("e/1", "small").await?;
+    let mut slow = JsonStream::open(member, protocol, path, request).await?;
+    slow.message().await?;
+    let mut watcher = Watcher::open(member, WatchCreateRequest::default()).await?;
+    // The line is larger than the socket's buffers, and takes minutes to read.
+    member.put("e/1", vec![0; 6_000_000]).await?;
+    slow.wait_for_data().await?;
+    let receive = async {
+        member.put("big/1", vec![0; 1_000_000]).await?;
+        watcher.next().await
+    };
+    tokio::select! {
+        line = slow.next_slowly(40_000) => bail!("the line came first: {:?}", line.map(|it| it.len())),
+        response = receive => ensure!(response?.events.len() == 1),
+    }
+    ensure!(!member.log().contains("closed a slow client's stream"));
     Ok(())
 }
 

@@ -74,8 +74,8 @@ impl Transcoder {
         Ok(message)
     }
 
-    /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The result keeps the
-    /// message alive, because the message's memory reservation also covers the JSON.
+    /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The message's memory
+    /// reservation also covers the JSON, so the result takes it over, or else keeps the message alive.
     ///
     /// Fails with [`Error::BadReply`].
     pub(crate) async fn encode(
@@ -85,12 +85,19 @@ impl Transcoder {
         [before, after]: [&'static str; 2],
     ) -> Result<Bytes> {
         let output = output.clone();
+        let reservation = self.peer.reply_memory.as_ref().and_then(|memory| memory.take());
         self.convert(message, move |message| {
             let mut text = Vec::with_capacity(message.len() * 2 + 16);
             text.extend_from_slice(before.as_bytes());
             json::long::encode(&output, message.clone(), &mut text)?;
             text.extend_from_slice(after.as_bytes());
-            Ok(attach_guard(text, message))
+            let Some(reservation) = reservation else {
+                return Ok(attach_guard(text, message));
+            };
+            drop(message);
+            text.shrink_to_fit();
+            reservation.shrink(text.len() as u64);
+            Ok(attach_guard(text, reservation))
         })
         .await?
     }

@@ -21,6 +21,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvd_api::call::{PeerInfo, Shrinkable};
 use kvd_api::error::answer_exceeds_memory;
 use kvd_api::unread::attach_guard;
 use kvd_mvcc::RangeSize;
@@ -50,7 +51,7 @@ pub const PAGE_MAX: u64 = 8 << 20;
 const OVERDRAFT_PART: u64 = 32;
 const OVERDRAFT_MIN: u64 = 4 << 20;
 /// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to a
-/// `Purpose::List` response, which may use all of the machine's available memory.
+/// [`Purpose::List`] or [`Purpose::LongLine`], which may use all of the machine's available memory.
 pub const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
 /// Memory that deleting a key adds, in bytes: its tombstone's place in a segment and in the key's history.
 /// Both take 16, but count twice, because the allocator keeps the old copy of a growing list for a while.
@@ -81,14 +82,23 @@ pub enum Purpose {
     Page,
     /// A response larger than [`PAGE_MAX`].
     List,
-    /// A watch response.
+    /// A watch response, or a piece of one.
     Events,
+    /// A watch response as one line of JSON. Its memory is held for as long as the client keeps reading.
+    Line,
+    /// A line that needs more than [`OVERDRAWN_RESERVATION_MAX`].
+    LongLine,
 }
 
 impl Purpose {
     /// Classifies a multi-key response by the memory that it needs.
     pub fn of_response(bytes: u64) -> Purpose {
         if bytes <= PAGE_MAX { Purpose::Page } else { Purpose::List }
+    }
+
+    /// Returns true if one reservation at a time may exceed the limit by as much as the machine allows.
+    fn is_unbounded(self) -> bool {
+        matches!(self, Purpose::List | Purpose::LongLine)
     }
 }
 
@@ -183,7 +193,16 @@ impl Budget {
         id: ClientId,
         bytes: u64,
     ) -> Result<Reservation> {
-        let kind = Purpose::of_response(bytes);
+        self.reserve_if_possible(id, Purpose::of_response(bytes), bytes).await
+    }
+
+    /// Like [`Budget::reserve_for_list`], for any purpose.
+    pub async fn reserve_if_possible(
+        self: &Arc<Self>,
+        id: ClientId,
+        kind: Purpose,
+        bytes: u64,
+    ) -> Result<Reservation> {
         let capacity = self.available.max(self.limit);
         let mut waiting = pin!(self.reserve(id, kind, bytes));
         let mut is_too_large = bytes > capacity;
@@ -195,9 +214,8 @@ impl Budget {
             // process size without reservations) may be too high, because it can include freed memory.
             let state = self.state.lock();
             let is_only_list = state.balance(Account::Held(None, kind)) == 0;
-            is_too_large = kind == Purpose::List
-                && is_only_list
-                && bytes > capacity.saturating_sub(state.idle);
+            is_too_large =
+                kind.is_unbounded() && is_only_list && bytes > capacity.saturating_sub(state.idle);
         }
         Overload::Memory.record();
         Err(Error::Peer(Box::new(answer_exceeds_memory())))
@@ -238,14 +256,15 @@ impl Budget {
         // A connection's first reservation may leave less memory free for others than its later ones. Watch
         // responses always count as first, because they wait without a deadline: one unread watch could
         // otherwise stall the connection's other watches forever.
-        let is_first = state.balance(Account::Held(Some(id), kind)) == 0 || kind == Purpose::Events;
+        let is_first = state.balance(Account::Held(Some(id), kind)) == 0
+            || matches!(kind, Purpose::Events | Purpose::Line);
         let held = state.balance(Account::Held(Some(id.whole()), kind));
         let kept_free = if is_first { held / CLIENT_FACTOR } else { held };
         let needed = resident.max(state.idle + state.reserved).saturating_add(bytes);
         if needed.saturating_add(kept_free) <= self.limit {
             return Some(self.grant(&mut state, id, kind, bytes, Charge::Regular));
         }
-        let (has_overdraft, bytes_max) = if kind == Purpose::List {
+        let (has_overdraft, bytes_max) = if kind.is_unbounded() {
             let has_room =
                 state.balance(Account::Held(None, kind)) == 0 && needed <= self.available;
             (has_room, self.available.saturating_sub(state.idle))
@@ -391,20 +410,45 @@ impl Reservation {
     pub fn attach(self, bytes: impl Into<Bytes>) -> Bytes {
         attach_guard(bytes, self)
     }
-}
 
-impl Drop for Reservation {
-    fn drop(&mut self) {
+    /// Like [`Reservation::attach`], for the next reply to `peer`. The gateway may take the reservation over.
+    pub fn attach_to_reply(self, peer: &PeerInfo, reply: impl Into<Bytes>) -> Bytes {
+        let Some(reply_memory) = &peer.reply_memory else {
+            return self.attach(reply);
+        };
+        let reservation: Arc<dyn Shrinkable> = Arc::new(SharedReservation(Mutex::new(self)));
+        reply_memory.offer(&reservation);
+        attach_guard(reply, reservation)
+    }
+
+    /// Releases all but `bytes`.
+    fn shrink(&mut self, bytes: u64) {
+        let released = self.bytes.saturating_sub(bytes);
+        self.bytes -= released;
         let mut state = self.budget.state.lock();
-        state.reserved -= self.bytes;
-        for account in self.accounts.drain(..) {
-            match state.accounts.get_mut(&account) {
-                Some(balance) if *balance > self.bytes => *balance -= self.bytes,
-                _ => drop(state.accounts.remove(&account)),
+        state.reserved -= released;
+        for account in &self.accounts {
+            match state.accounts.get_mut(account) {
+                Some(balance) if *balance > released => *balance -= released,
+                _ => drop(state.accounts.remove(account)),
             }
         }
         drop(state);
         self.budget.freed.notify_waiters();
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.shrink(0);
+    }
+}
+
+struct SharedReservation(Mutex<Reservation>);
+
+impl Shrinkable for SharedReservation {
+    fn shrink(&self, bytes: u64) {
+        self.0.lock().shrink(bytes);
     }
 }
 
@@ -416,6 +460,28 @@ mod tests {
 
     fn take_all(budget: &Arc<Budget>, id: ClientId, kind: Purpose) -> Vec<Reservation> {
         std::iter::from_fn(|| budget.try_reserve(id, kind, 10)).collect()
+    }
+
+    #[test]
+    fn a_line_shrinks_its_reservation_and_uses_only_its_own_overdraft() {
+        let budget = Budget::new(1000, 1 << 30, || Some(2000));
+        let reserve = |client, kind| budget.try_reserve(ClientId::of(client, 0), kind, 8 << 20);
+        let memory = Arc::default();
+        let peer = PeerInfo { reply_memory: Some(Arc::clone(&memory)), ..PeerInfo::default() };
+        let reply = reserve(1, Purpose::Line).expect("is first").attach_to_reply(&peer, "reply");
+        let long_line = reserve(1, Purpose::LongLine).expect("is first");
+        assert!(reserve(2, Purpose::Line).is_none() && reserve(2, Purpose::LongLine).is_none());
+        assert!(reserve(2, Purpose::Events).is_some() && reserve(2, Purpose::List).is_some());
+
+        let line = memory.take().expect("the reply is alive");
+        drop((reply, long_line));
+        line.shrink(3 << 20);
+        line.shrink(5 << 20);
+        assert_eq!(budget.reserved(), 3 << 20);
+        drop(reserve(2, Purpose::Line).expect("has room").attach_to_reply(&peer, "reply"));
+        assert!(memory.take().is_none());
+        drop(line);
+        assert!(budget.reserved() == 0 && budget.state.lock().accounts.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

@@ -3,6 +3,9 @@
 //! Many JSON clients parse each HTTP chunk on its own, and a WebSocket message must begin with its length.
 //! For them, one reservation covers the whole response and replaces those of its pieces. Watchers that held
 //! some pieces while they waited for more would block each other forever.
+//!
+//! A client that keeps reading a line is never closed, however long that takes. Lines therefore have their
+//! own [`Purpose`], so that they delay only other lines.
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
@@ -73,7 +76,10 @@ where
             return head.chain(encode(PieceMemory::Separate)).boxed();
         };
         let pieces = head.chain(encode(PieceMemory::Covered));
-        let whole = async move { Pieces::new(length, pieces, Some(reservation))?.whole().await };
+        let whole = async move {
+            let whole = Pieces::new(length, pieces, None)?.whole().await?;
+            Ok(reservation.attach_to_reply(&call.peer, whole))
+        };
         stream::once(whole).boxed()
     };
     Pieces::new(length, stream::once(pieces).flatten(), None).map(Payload::Long)
@@ -88,8 +94,10 @@ pub(crate) async fn reserve_whole(
     let budget = &call.member.budget;
     let memory = memory_for(call, length);
     if memory <= OVERDRAWN_RESERVATION_MAX {
-        return Some(budget.reserve_eventually(client, Purpose::Events, memory).await);
+        let purpose = if call.peer.gateway { Purpose::Line } else { Purpose::Events };
+        return Some(budget.reserve_eventually(client, purpose, memory).await);
     }
     // So much may never be free, so this wait needs a limit.
-    budget.reserve_for_list(client, memory).await.ok()
+    let purpose = if call.peer.gateway { Purpose::LongLine } else { Purpose::List };
+    budget.reserve_if_possible(client, purpose, memory).await.ok()
 }
