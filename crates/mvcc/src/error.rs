@@ -37,6 +37,10 @@ pub enum Error {
         action: &'static str,
         message: String,
     },
+    /// A snapshot from the leader, or a compaction, removed data while it was being read. Another attempt can
+    /// succeed.
+    #[error("cannot {action}: {message}")]
+    Interrupted { action: &'static str, message: &'static str },
     /// The operating system refused an operation on a file.
     #[error("{}: {source}", path.display())]
     Io {

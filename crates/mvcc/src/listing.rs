@@ -55,8 +55,8 @@ impl LongRange {
     /// Reads the key-value pairs whose indexes in this list are in `positions`, and calls `each` with each
     /// index and encoded pair, in any order. May block on the disk.
     ///
-    /// Fails with [`Error::Engine`] if a pair was compacted after the [`Hold`] was dropped, or on a storage
-    /// error.
+    /// Fails with [`Error::Interrupted`] if a pair was compacted after the [`Hold`] was dropped, or on a
+    /// storage error.
     pub fn read(&self, positions: Range<usize>, mut each: impl FnMut(usize, &[u8])) -> Result<()> {
         let positions: Vec<usize> =
             positions.filter(|position| self.lengths[*position] > 0).collect();
@@ -67,9 +67,9 @@ impl LongRange {
             each(positions[index], record);
         })?;
         if left > 0 {
-            return Err(Error::Engine {
+            return Err(Error::Interrupted {
                 action: "finish reading a range",
-                message: "the revision was compacted during the read: retry with pagination".into(),
+                message: "the revision was compacted during the read: retry with pagination",
             });
         }
         Ok(())

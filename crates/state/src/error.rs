@@ -154,6 +154,9 @@ fn store_status(error: &kvd_mvcc::Error) -> Status {
             Code::Unavailable,
             "kvd: the store of this member is damaged; use another member".to_owned(),
         ),
+        kvd_mvcc::Error::Interrupted { .. } => {
+            with_code(Code::Unavailable, format!("kvd: {error}"))
+        }
         other => internal(other.to_string()),
     }
 }
@@ -167,5 +170,18 @@ fn raft_status(error: &kvd_raft::Error) -> Status {
         kvd_raft::Error::Timeout => WireError::Timeout.into(),
         kvd_raft::Error::Overloaded => WireError::TooManyRequests.into(),
         other => internal(other.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_may_retry_a_read_that_a_snapshot_interrupted() {
+        let error = kvd_mvcc::Error::Interrupted { action: "read a range", message: "replaced" };
+        let status = Status::from(Error::Store(error));
+        assert_eq!(status.code(), Code::Unavailable);
+        assert_eq!(status.message(), "kvd: cannot read a range: replaced");
     }
 }

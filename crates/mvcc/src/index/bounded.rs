@@ -78,7 +78,7 @@ impl Index {
     /// Like [`visit`](Index::visit), but reads the state at a `HistoryPoint`, even below the compacted
     /// revision. The caller must protect that revision with a `Hold`.
     ///
-    /// Fails with [`Error::Engine`] if a snapshot that lacks this state has been installed.
+    /// Fails with [`Error::Interrupted`] if a snapshot that lacks this state has been installed.
     pub(crate) fn visit_pinned(
         &self,
         range: KeyRange<'_>,
@@ -91,9 +91,9 @@ impl Index {
         loop {
             let state = self.state.read();
             if at < state.compacted && installs != self.installs.load(Ordering::Relaxed) {
-                return Err(Error::Engine {
+                return Err(Error::Interrupted {
                     action: "read a range",
-                    message: "a snapshot from the leader replaced the data during the read".into(),
+                    message: "a snapshot from the leader replaced the data during the read",
                 });
             }
             if let Some(count) = walk.advance(&state, SLICE, &mut each) {

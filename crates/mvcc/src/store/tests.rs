@@ -382,7 +382,7 @@ fn a_long_list_is_read_piece_by_piece() {
     drop(long.hold.take());
     store.wait_compacted(newest);
     store.flush().expect("flushes");
-    assert!(matches!(read(&long, 0..400), Err(Error::Engine { .. })));
+    assert!(matches!(read(&long, 0..400), Err(Error::Interrupted { .. })));
 }
 
 #[test]
@@ -490,7 +490,7 @@ fn a_snapshot_ends_when_its_content_is_replaced() {
     let mut content = store.content().expect("starts");
     writer.install(&file, position).expect("installs");
     let read = content.next_records();
-    assert!(matches!(read, Err(Error::Engine { .. })), "{read:?}");
+    assert!(matches!(read, Err(Error::Interrupted { .. })), "{read:?}");
 }
 
 #[test]
@@ -542,7 +542,11 @@ fn an_installed_snapshot_replaces_everything() {
 
     let (_dir, store, mut writer) = memory();
     put(&mut writer, "b", "mine");
+    let pin = store.pin(2).expect("exists");
     writer.install(&file, position.clone()).expect("installs");
+    let read = pin.range(b"a", b"z", &RangeOptions::default());
+    assert!(matches!(read, Err(Error::Interrupted { .. })), "{read:?}");
+    drop(pin);
     assert_eq!(store.applied(), Some(position));
     assert_eq!((store.current_revision(), store.compacted_revision()), (4, 3));
     assert_eq!(store.table_get(Table::Alarm, b"k"), Some("v".into()));

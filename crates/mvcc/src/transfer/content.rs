@@ -103,7 +103,7 @@ impl Content {
     /// Calls `each` with the key and the length of every record that [`next_records`](Content::next_records)
     /// will return, until it returns false. Reads no values.
     ///
-    /// Fails with [`Error::Engine`] if a snapshot has replaced the store's data.
+    /// Fails with [`Error::Interrupted`] if a snapshot has replaced the store's data.
     pub fn visit_lengths(self, mut each: impl FnMut(&RevKey, usize) -> bool) -> Result<Self> {
         let mut next = self.next;
         while let Some(from) = next {
@@ -120,9 +120,9 @@ impl Content {
     /// Fails if more than `installs` snapshots have been installed.
     pub(crate) fn check_installs(records: &Records, installs: u64) -> Result<()> {
         if Content::installs(records) != installs {
-            return Err(Error::Engine {
+            return Err(Error::Interrupted {
                 action: "finish reading the store",
-                message: "a snapshot from another member replaced the data: try again".to_owned(),
+                message: "a snapshot from another member replaced the data: try again",
             });
         }
         Ok(())
@@ -131,8 +131,8 @@ impl Content {
     /// Returns the next records in revision order, a few MiB at most. The result is empty after the last
     /// record.
     ///
-    /// Fails with [`Error::Corrupt`] if a record is damaged, and with [`Error::Engine`] if another member's
-    /// snapshot has replaced the content, so that the rest is gone.
+    /// Fails with [`Error::Corrupt`] if a record is damaged, and with [`Error::Interrupted`] if another
+    /// member's snapshot has replaced the content, so that the rest is gone.
     pub fn next_records(&mut self) -> Result<Vec<(RevKey, Bytes)>> {
         let page = self.next_page(Page::USUAL.bytes)?;
         Ok(page.into_iter().map(|(summary, pair)| (summary.key, pair)).collect())

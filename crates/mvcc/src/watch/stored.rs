@@ -87,12 +87,12 @@ impl StoredEvents {
 
     /// Reads the next page of events. Returns at least one, unless none remains. May wait for the disk.
     ///
-    /// Fails with [`Error::Engine`] if a compaction has removed some of the events. Also fails on a storage
-    /// error.
+    /// Fails with [`Error::Interrupted`] if a compaction has removed some of the events. Also fails on a
+    /// storage error.
     pub fn read(&mut self, store: &Store) -> Result<Vec<Arc<Event>>> {
-        let compacted = || Error::Engine {
+        let compacted = || Error::Interrupted {
             action: "read the events of a large revision",
-            message: "some of the events were compacted: watch again".into(),
+            message: "some of the events were compacted: watch again",
         };
         let mut events = Vec::new();
         let mut bytes = 0;

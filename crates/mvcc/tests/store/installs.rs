@@ -149,7 +149,7 @@ fn a_snapshot_becomes_visible_in_one_step() -> Result<(), Error> {
                 readers.spawn(move || {
                     while !installer.is_finished() {
                         match read(follower) {
-                            Err(Error::Compacted { .. } | Error::Engine { .. }) => {}
+                            Err(Error::Compacted { .. } | Error::Interrupted { .. }) => {}
                             result => result.expect("reads, or reports the installation"),
                         }
                     }
