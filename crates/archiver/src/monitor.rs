@@ -28,6 +28,8 @@ const AUDIT_PERIOD_MIN: Duration = Duration::from_secs(2);
 const AUDIT_PERIOD_MAX: Duration = Duration::from_secs(60);
 /// Lengthens the audit period of a large history, because a listing costs one request per 1,000 objects.
 const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
+/// Only a complete listing grows with the history, so even a year of deltas is audited this often.
+const LARGE_AUDIT_PERIOD_MAX: Duration = Duration::from_secs(720);
 /// One audit in this many lists the whole history. The others may list only the newest chain of deltas.
 const AUDITS_PER_FULL_LISTING: u32 = 120;
 /// An audit skips listing the segments before the newest full backup only if there are at least this many. A
@@ -158,7 +160,7 @@ impl<'a> Monitor<'a> {
         }
         let is_restorable = audit.as_ref().is_ok_and(|audit| audit.problem.is_none());
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
-        let segment_count = catalog.as_ref().map_or(0, |catalog| catalog.segments().len());
+        let segment_count = catalog.as_ref().map_or(0, |catalog| catalog.segment_count());
         self.publish_audit(epoch, head, audit, segment_count);
         self.set_owner().await;
         if let Ok(catalog) = &catalog
@@ -204,8 +206,9 @@ impl<'a> Monitor<'a> {
             (catalog, Ok(audit))
         } else {
             self.partial_listing_count = 0;
+            let history = self.auditor.history();
             let catalog =
-                match Catalog::read(&self.uploader.repository, self.auditor.history()).await {
+                match Catalog::read_for(&self.uploader.repository, history, Some(head.id)).await {
                     Ok(catalog) => catalog,
                     Err(error) => return (Err(error.clone()), Err(error)),
                 };
@@ -216,8 +219,9 @@ impl<'a> Monitor<'a> {
             // Start the next listing no later than the last recorded upload, because a delta that is older
             // than the full backup may not have arrived yet.
             let first_index = start.min(head.index);
-            let old_segment_count =
-                catalog.segments().partition_point(|it| it.segment.index < first_index);
+            let old_segments =
+                catalog.segments().iter().filter(|it| it.segment.index < first_index);
+            let old_segment_count: usize = old_segments.map(|it| it.count()).sum();
             self.cached_catalog =
                 (old_segment_count >= OLD_SEGMENTS_MIN).then(|| (catalog.clone(), first_index));
         }
@@ -302,8 +306,8 @@ impl<'a> Monitor<'a> {
         segment_count: usize,
     ) {
         let base_period = self.uploader.audit_period();
-        let mut period =
-            base_period.max(PERIOD_PER_SEGMENT * u32::try_from(segment_count).unwrap_or(u32::MAX));
+        let mut period = (PERIOD_PER_SEGMENT * u32::try_from(segment_count).unwrap_or(u32::MAX))
+            .clamp(base_period, LARGE_AUDIT_PERIOD_MAX);
         let mut needs_full_backup = audit.as_ref().is_ok_and(|audit| audit.needs_old_key);
         if audit.as_ref().is_ok_and(|audit| audit.problem.is_none()) {
             (self.unrestorable_head, self.failed_repairs) = (None, 0);
@@ -355,14 +359,19 @@ impl<'a> Monitor<'a> {
         // Delete objects only after a complete listing. If a partial listing shows expired objects, schedule
         // a complete listing instead.
         if self.partial_listing_count == 0 {
-            let result = self.auditor.clean_up(catalog, head, retention).await;
-            self.has_cleanup_failed = result.is_err();
-            if let objects @ 1.. = result? {
+            self.has_cleanup_failed = true;
+            let expired = self.auditor.expired(catalog, head, retention).await?;
+            let objects = self.auditor.clean_up(catalog, &expired).await?;
+            self.has_cleanup_failed = false;
+            if objects > 0 {
                 tracing::info!(objects, "removed expired objects from the backup");
-                self.schedule_full_listing();
+                if let Some((cached_catalog, _)) = &mut self.cached_catalog {
+                    cached_catalog.forget(&expired.segments);
+                }
+                self.next_audit_at = Instant::now();
             }
         } else if !self.has_cleanup_failed
-            && self.auditor.has_expired(catalog, head, retention).await?
+            && !self.auditor.expired(catalog, head, retention).await?.is_empty()
         {
             self.schedule_full_listing();
         }

@@ -130,6 +130,7 @@ impl Recovery {
         tracing::info!(
             history = history.name,
             revision = outcome.revision,
+            written = outcome.written_at.map(kvd_backup::time),
             "the backup can be restored"
         );
         Ok(())
@@ -186,6 +187,7 @@ impl Recovery {
         }
         tracing::info!(
             revision = outcome.revision,
+            written = outcome.written_at.map(kvd_backup::time),
             bump = restore.bump_revision,
             "restored the backup"
         );

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvd_backup::{Error, Kind, ListedObject, Objects, Result};
+use kvd_backup::{Error, Kind, ListedObject, Objects, PageVisitor, Result};
 use kvd_base::token_bucket::TokenBucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -106,12 +106,21 @@ impl Objects for ThrottledStore {
         self.run_until_stopped(self.objects.list(folder))
     }
 
-    fn list_after<'a>(
+    fn scan<'a>(
+        &'a self,
+        folder: &'a str,
+        visit: &'a mut PageVisitor<'_>,
+    ) -> BoxFuture<'a, Result<()>> {
+        self.run_until_stopped(self.objects.scan(folder, visit))
+    }
+
+    fn list_between<'a>(
         &'a self,
         folder: &'a str,
         start: &'a str,
+        end: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        self.run_until_stopped(self.objects.list_after(folder, start))
+        self.run_until_stopped(self.objects.list_between(folder, start, end))
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {

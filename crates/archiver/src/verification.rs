@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use kvd_api::health::VERIFICATION_OOM_MESSAGE;
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Auditor, Catalog, Kind, Plan, StoredSegment};
+use kvd_backup::{Auditor, Catalog, Head, Kind, Plan, StoredSegment};
 use kvd_base::clock::unix_seconds;
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::off_thread::blocking;
@@ -79,6 +79,13 @@ impl Checkpoint {
     }
 }
 
+/// The plan that a verification has replayed.
+struct Replayed {
+    plan: Plan,
+    /// The catalog of the plan and its head, if the history is so long that listing it again would be costly.
+    listing: Option<(Catalog, Head)>,
+}
+
 /// Verifies the backup, and tells all members the result.
 ///
 /// Fails if the backup is damaged, differs from this member's data, or cannot be read.
@@ -89,8 +96,8 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     if uploader.backup.status.restorability(&uploader.state()?) != Restorability::Restorable {
         uploader.check_settings_match().await?;
     }
-    let (verified_plan, mut failures) = match compare_with_current_state(uploader).await {
-        Ok(plan) => (Some(plan), Vec::new()),
+    let (replayed, mut failures) = match compare_with_current_state(uploader).await {
+        Ok(replayed) => (Some(replayed), Vec::new()),
         Err(error @ (Error::Io { .. } | Error::Store(_))) => {
             record_local_failure(uploader, &error).await?;
             return Err(error);
@@ -104,14 +111,14 @@ pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
         }
     };
     let state = uploader.state()?;
-    failures.extend(scrub(uploader, &state, scope, verified_plan.as_ref()).await?);
+    let revision = replayed.as_ref().map_or(state.revision, |replayed| replayed.plan.revision);
+    failures.extend(scrub(uploader, &state, scope, replayed).await?);
     failures.dedup();
     let failure = match &failures[..] {
         [] => String::new(),
         [only] => only.clone(),
         [first, others @ ..] => format!("{first}; further faults: {}", others.len()),
     };
-    let revision = verified_plan.map_or(state.revision, |plan| plan.revision);
     tracing::info!(revision, failure, "verified the backup");
     uploader
         .update_state(|current| {
@@ -173,18 +180,22 @@ fn is_inconclusive(error: &Error) -> bool {
     }
 }
 
-/// Verifies the checksums of the segments in `scope`, except those already read for `replayed_plan`. Returns
-/// a message for each newly found fault.
+/// Verifies the checksums of the segments in `scope`, except those that were `replayed`. Returns a
+/// message for each newly found fault.
 async fn scrub(
     uploader: &Uploader,
     state: &BackupState,
     scope: Scope,
-    replayed_plan: Option<&Plan>,
+    replayed: Option<Replayed>,
 ) -> Result<Vec<String>> {
-    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let (replayed_plan, listing) = replayed.map(|it| (it.plan, it.listing)).unzip();
+    let (catalog, head) = match listing.flatten() {
+        Some(listing) => listing,
+        None => (read_catalog(uploader, state).await?, head(state)),
+    };
     let total_bytes: u64 = catalog.segments().iter().map(|stored| stored.bytes).sum();
-    let segment_count = catalog.segments().len() as u64;
-    let sample_count = match (scope, replayed_plan) {
+    let segment_count = catalog.segment_count() as u64;
+    let sample_count = match (scope, &replayed_plan) {
         (Scope::Sample, Some(_)) => total_bytes
             .div_ceil(SAMPLE_BYTES)
             .max(segment_count.div_ceil(SAMPLE_SEGMENTS))
@@ -207,16 +218,21 @@ async fn scrub(
             && (segment.revision > state.proved_revision
                 || segment.id % sample_count == sample_index)
     };
-    let window_start = uploader
-        .retention_seconds()
-        .map_or(0, |keep| catalog.last_written().unwrap_or(0).saturating_sub(keep));
+    // One object from a clock that was ahead must not move the window past every loss.
+    let window_end = catalog.last_written().unwrap_or(0).min(unix_seconds());
+    let window_start =
+        uploader.retention_seconds().map_or(0, |keep| window_end.saturating_sub(keep));
     let auditor = Auditor::new(&uploader.repository, &state.history);
-    Ok(auditor.scrub(&catalog, head(state), window_start, is_due).await?)
+    Ok(auditor.scrub(&catalog, head, window_start, is_due).await?)
+}
+
+async fn read_catalog(uploader: &Uploader, state: &BackupState) -> Result<Catalog> {
+    Ok(Catalog::read_for(&uploader.repository, &state.history, Some(state.link)).await?)
 }
 
 /// Replays the backup and compares the result with this member's current state. Returns the restore plan that
 /// was replayed.
-async fn compare_with_current_state(uploader: &Uploader) -> Result<Plan> {
+async fn compare_with_current_state(uploader: &Uploader) -> Result<Replayed> {
     use kvd_backup::Error::{Missing, Unrestorable};
     for _ in 0..COMPARISON_ATTEMPTS_MAX {
         let member = Arc::clone(&uploader.member);
@@ -235,8 +251,8 @@ async fn compare_with_current_state(uploader: &Uploader) -> Result<Plan> {
             tokio::time::sleep(pause).await;
             result = replay_and_compare(uploader, &state, &checkpoint).await;
         }
-        if let Some(plan) = result? {
-            return Ok(plan);
+        if let Some(replayed) = result? {
+            return Ok(replayed);
         }
     }
     Err(Error::Internal(
@@ -252,11 +268,11 @@ async fn replay_and_compare(
     uploader: &Uploader,
     state: &BackupState,
     checkpoint: &Checkpoint,
-) -> Result<Option<Plan>> {
+) -> Result<Option<Replayed>> {
     let member = Arc::clone(&uploader.member);
     let scratch_dir = member.config.member_dir().join(LEGACY_SCRATCH_DIR);
     blocking(move || remove(&scratch_dir)).await?;
-    let catalog = Catalog::read(&uploader.repository, &state.history).await?;
+    let catalog = read_catalog(uploader, state).await?;
     let planner = Auditor::new(&uploader.repository, &state.history).planner(&catalog, head(state));
     let index = state.index.min(checkpoint.index);
     if planner.plan_through(index).is_none() {
@@ -278,6 +294,12 @@ async fn replay_and_compare(
         return Ok(None);
     };
     plan.revision = checkpoint.revision;
+    plan.segments = uploader.repository.unfold(&state.history, &plan.segments).await?;
+    if !plan.segments.iter().all(|stored| stored.has_all_chunks()) {
+        return Err(kvd_backup::Error::Missing("a delta that was just listed".to_owned()).into());
+    }
+    let has_runs = catalog.segment_count() > catalog.segments().len();
+    let listing = has_runs.then(|| (catalog, head(state)));
     let upload_context = uploader.upload_context(&state.history);
     let checkpoint = checkpoint.clone();
     blocking(move || {
@@ -288,7 +310,7 @@ async fn replay_and_compare(
             upload_context.runtime,
             Box::new(move || wait_for_memory(&member)),
         );
-        Ok(compare(point, &checkpoint)?.then_some(plan))
+        Ok(compare(point, &checkpoint)?.then_some(Replayed { plan, listing }))
     })
     .await
 }

@@ -12,7 +12,8 @@ use crate::legacy_keys::LegacyKeys;
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Planner, RestorableRange};
-use crate::retention::Retention;
+use crate::retention::{Expired, Retention};
+use crate::runs::batches;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
@@ -224,17 +225,33 @@ impl Auditor {
             }
         }
         let undecryptable_ids: HashSet<u64> = self.uncheckable_segment_ids(catalog).await?;
-        let mut due_segments: Vec<Arc<StoredSegment>> = Vec::new();
-        for stored in
-            planner.segments().filter(|stored| !undecryptable_ids.contains(&stored.segment.id))
-        {
-            if stored.has_all_chunks()
-                && (is_due(stored) || is_marked_damaged(catalog, stored.segment.id))
-            {
-                due_segments.push(Arc::clone(stored));
-            }
+        // Deltas without a key ID may change their key within a run, so skip it if either end needs another.
+        let is_checkable = |stored: &&Arc<StoredSegment>| {
+            let follows_other_key = undecryptable_ids.contains(&stored.segment.parent);
+            !(undecryptable_ids.contains(&stored.segment.id)
+                || stored.is_run() && follows_other_key)
+        };
+        for batch in batches(&Vec::from_iter(planner.segments().filter(is_checkable).cloned())) {
+            let mut segments = self.repository.unfold(&self.history, &batch).await?;
+            segments.retain(|stored| {
+                stored.has_all_chunks()
+                    && (is_due(stored) || is_marked_damaged(catalog, stored.segment.id))
+            });
+            findings.extend(self.update_marks(catalog, &segments, window_start).await?);
         }
-        let damaged_segments = self.find_damage(due_segments.clone()).await?;
+        Ok(findings)
+    }
+
+    /// Reads `due_segments`, marks the damaged ones and unmarks the others. Returns a message for each new
+    /// mark.
+    async fn update_marks(
+        &self,
+        catalog: &Catalog,
+        due_segments: &[Arc<StoredSegment>],
+        window_start: i64,
+    ) -> Result<Vec<String>> {
+        let mut findings = Vec::new();
+        let damaged_segments = self.find_damage(due_segments.to_vec()).await?;
         for (mark, error) in &damaged_segments {
             // A segment that is older than the retention window is not lost if it is missing: a cleanup may
             // have deleted it since the listing.
@@ -272,9 +289,8 @@ impl Auditor {
         Ok(catalog
             .segments
             .iter()
-            .map(|stored| stored.segment)
-            .filter(|segment| segment.key().is_some_and(|key| !repository.keys().accepts(key)))
-            .map(|segment| segment.id)
+            .filter(|stored| stored.key().is_some_and(|key| !repository.keys().accepts(key)))
+            .map(|stored| stored.segment.id)
             .chain(legacy_ids)
             .collect())
     }
@@ -299,38 +315,27 @@ impl Auditor {
         Ok(damaged_segments)
     }
 
-    /// Returns true if a cleanup has objects to remove.
+    /// Returns what a cleanup would delete.
     ///
     /// Fails with [`Error::Store`].
-    pub async fn has_expired(
+    pub async fn expired(
         &mut self,
         catalog: &Catalog,
         head: Head,
         retention: Retention,
-    ) -> Result<bool> {
+    ) -> Result<Expired> {
         let undecryptable_ids = self.legacy_keys.undecryptable_segment_ids(catalog).await?;
-        Ok(!retention
-            .expired(catalog, head.id, self.repository.keys(), &undecryptable_ids)
-            .names
-            .is_empty())
+        Ok(retention.expired(catalog, head.id, self.repository.keys(), &undecryptable_ids))
     }
 
-    /// Deletes the expired objects and returns their number. Before an old full backup is deleted, the full
-    /// backup that replaces it is verified. If the replacement is damaged, it is marked as such, and nothing
-    /// is deleted.
+    /// Deletes the `expired` objects and returns their number. `catalog` must come from a complete listing.
+    /// Before an old full backup is deleted, the full backup that replaces it is verified. If the replacement
+    /// is damaged, it is marked as such, and nothing is deleted.
     ///
     /// Fails with [`Error::Store`], or with the error from reading the damaged full backup.
-    pub async fn clean_up(
-        &mut self,
-        catalog: &Catalog,
-        head: Head,
-        retention: Retention,
-    ) -> Result<usize> {
-        let undecryptable_ids = self.legacy_keys.undecryptable_segment_ids(catalog).await?;
-        let expired =
-            retention.expired(catalog, head.id, self.repository.keys(), &undecryptable_ids);
+    pub async fn clean_up(&mut self, catalog: &Catalog, expired: &Expired) -> Result<usize> {
         if let Some(base) =
-            expired.new_base.filter(|base| self.verified_base_id != Some(base.segment.id))
+            expired.new_base.clone().filter(|base| self.verified_base_id != Some(base.segment.id))
         {
             let id = base.segment.id;
             if !self.uncheckable_segment_ids(catalog).await?.contains(&id)
@@ -341,8 +346,18 @@ impl Auditor {
             }
             self.verified_base_id = Some(id);
         }
-        self.repository.delete(&self.history, &expired.names).await?;
-        Ok(expired.names.len())
+        let mut other_names = expired.other_names.clone();
+        let mut count = 0;
+        // Delete the oldest objects first, so that an interruption leaves no gaps.
+        for batch in batches(&expired.segments) {
+            let mut names = self.repository.object_names(&self.history, &batch).await?;
+            names.append(&mut other_names);
+            names.sort();
+            self.repository.delete(&self.history, &names).await?;
+            count += names.len();
+        }
+        self.repository.delete(&self.history, &other_names).await?;
+        Ok(count + other_names.len())
     }
 }
 

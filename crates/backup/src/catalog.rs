@@ -1,9 +1,12 @@
 //! Groups the listed objects of a backup history into segments, damage marks and expiry notices.
 
-use std::collections::HashMap;
+mod builder;
+
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use crate::destination::objects::{ListedObject, UNFINISHED_SUFFIX};
+use self::builder::Builder;
+use crate::destination::objects::ListedObject;
 use crate::error::Result;
 use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
@@ -45,7 +48,7 @@ impl DamageMark {
 /// The objects of a history.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// All segments, sorted by log index.
+    /// All segments, sorted by log index. Old deltas may be folded into [runs](crate::runs).
     pub(crate) segments: Vec<Arc<StoredSegment>>,
     pub(crate) marks: Vec<DamageMark>,
     /// The temporary files of unfinished writes to a `file://` destination.
@@ -59,7 +62,36 @@ impl Catalog {
     ///
     /// Fails with [`Error::Store`](crate::Error::Store).
     pub async fn read(repository: &Repository, history: &str) -> Result<Catalog> {
-        Ok(Catalog::of(history, repository.objects.list(history).await?))
+        Catalog::read_for(repository, history, None).await
+    }
+
+    /// Like [`Catalog::read`], for a [`Planner`](crate::Planner) that is going to choose the segment
+    /// `chosen_id`, which therefore stays unfolded.
+    pub async fn read_for(
+        repository: &Repository,
+        history: &str,
+        chosen_id: Option<u64>,
+    ) -> Result<Catalog> {
+        Builder::read(repository, history, chosen_id).await?.with_forks(repository, history).await
+    }
+
+    /// Unfolds the runs in which a clone may have branched off. The listing shows such a fork too late if
+    /// the clone's first delta ends far behind it.
+    async fn with_forks(mut self, repository: &Repository, history: &str) -> Result<Catalog> {
+        let ids = HashSet::<_>::from_iter(self.segments.iter().map(|stored| stored.segment.id));
+        let orphans = (self.segments.iter().map(|stored| stored.segment))
+            .filter(|it| it.kind == Kind::Delta && !ids.contains(&it.parent));
+        let mut fork_revisions = Vec::from_iter(orphans.map(|orphan| orphan.since));
+        fork_revisions.sort_unstable();
+        let may_have_fork = |stored: &&Arc<StoredSegment>| {
+            let next = fork_revisions.partition_point(|it| *it < stored.segment.since);
+            stored.is_run()
+                && fork_revisions.get(next).is_some_and(|it| *it <= stored.segment.revision)
+        };
+        for run in Vec::from_iter(self.segments.iter().filter(may_have_fork).cloned()) {
+            repository.unfold_among(history, &mut self.segments, &[run]).await?;
+        }
+        Ok(self)
     }
 
     /// Lists the history again, but reuses this catalog's deltas before the log index `first_index`. Returns
@@ -84,15 +116,12 @@ impl Catalog {
         let last_index = old_deltas.clone().next_back().map(|it| it.segment.index);
         let last_name = (old_deltas.clone())
             .filter(|it| Some(it.segment.index) == last_index)
-            .flat_map(|it| it.chunk_names())
+            .map(|it| it.last_name())
             .max();
-        let start = format!("{history}/{}", last_name.unwrap_or_default());
+        let start = last_name.map_or(delta_folder.clone(), |name| format!("{history}/{name}"));
         // List the same folder as `read` does, so that the destination can reuse that listing's bookmarks.
-        let mut deltas = repository.objects.list_after(history, &start).await?;
-        deltas.retain(|it| it.name.starts_with(&delta_folder));
-        let has_all_deltas = deltas.iter().any(|it| it.name < start);
-        // `start` itself is among the cached deltas, so do not add it twice.
-        listing.extend(deltas.into_iter().filter(|it| has_all_deltas || it.name != start));
+        let deltas = repository.objects.list_between(history, &start, None).await?;
+        listing.extend(deltas.into_iter().filter(|it| it.name.starts_with(&delta_folder)));
         let mut catalog = Catalog::of(history, listing);
         let has_lost_full_backup = (self.segments.iter())
             .filter(|stored| stored.segment.kind == Kind::Full)
@@ -100,64 +129,33 @@ impl Catalog {
         if has_lost_full_backup || catalog.marks != self.marks {
             return Ok(None);
         }
-        // Add the cached old deltas, unless the destination ignored the start offset and listed them anyway.
-        if !has_all_deltas {
-            catalog.segments.extend(old_deltas.cloned());
-            catalog.sort();
-        }
-        Ok(Some(catalog))
+        catalog.segments.extend(old_deltas.cloned());
+        catalog.segments.sort_by_key(|stored| order(stored));
+        catalog.with_forks(repository, history).await.map(Some)
     }
 
-    fn sort(&mut self) {
-        self.segments
-            .sort_by_key(|stored| (stored.segment.index, stored.written, stored.segment.id));
-    }
-
-    /// Groups the objects of a listing into segments, marks and notices. Ignores objects that kvd did not
-    /// write.
+    /// Groups the objects of a listing into segments, marks and notices, without folding. Ignores objects
+    /// that kvd did not write.
     pub fn of(history: &str, listing: Vec<ListedObject>) -> Catalog {
-        let mut catalog = Catalog::default();
-        let mut segments: HashMap<Segment, StoredSegment> = HashMap::new();
+        let mut builder = Builder::default();
         for object in listing {
-            let name = object.name.strip_prefix(history);
-            let name = name.unwrap_or(&object.name).trim_start_matches('/');
-            if name.ends_with(UNFINISHED_SUFFIX) {
-                let name = name.to_owned();
-                catalog.temporary_files.push(ListedObject { name, ..object });
-                continue;
-            }
-            if let Some((NOTICES_FOLDER, ancestor)) = name.split_once('/') {
-                catalog.notices.insert(ancestor.to_owned(), object.written);
-            }
-            catalog.marks.extend(DamageMark::parse(name));
-            let chunk = [Kind::Full, Kind::Delta].into_iter().find_map(|kind| {
-                let name = name.strip_prefix(kind.folder())?.strip_prefix('/')?;
-                Segment::parse(kind, name)
-            });
-            let Some((segment, number, is_last)) = chunk else {
-                continue;
-            };
-            let stored = segments.entry(segment).or_insert_with(|| StoredSegment {
-                segment,
-                bytes: 0,
-                written: 0,
-                chunks: Vec::with_capacity(1),
-                has_empty_chunk: false,
-            });
-            stored.bytes += object.size;
-            stored.has_empty_chunk |= object.size == 0;
-            stored.written = stored.written.max(object.written);
-            stored.chunks.push((number, is_last));
+            builder.add(history, &object);
         }
-        for mut stored in segments.into_values() {
-            stored.chunks.sort_unstable();
-            catalog.segments.push(Arc::new(stored));
-        }
-        catalog.sort();
-        catalog
+        builder.finish()
     }
 
-    /// Returns all segments, sorted by log index.
+    /// Removes the segments that a cleanup has deleted.
+    pub fn forget(&mut self, deleted: &[Arc<StoredSegment>]) {
+        let deleted = HashSet::<_>::from_iter(deleted.iter().map(|stored| stored.segment));
+        self.segments.retain(|stored| !deleted.contains(&stored.segment));
+    }
+
+    /// Returns the number of segments, including the deltas in runs.
+    pub fn segment_count(&self) -> usize {
+        self.segments.iter().map(|stored| stored.count()).sum()
+    }
+
+    /// Returns all segments and runs, sorted by log index.
     pub fn segments(&self) -> &[Arc<StoredSegment>] {
         &self.segments
     }
@@ -177,14 +175,16 @@ impl Catalog {
         self.segments.iter().map(|stored| stored.segment.revision).max().unwrap_or(0)
     }
 
-    /// Returns the names of all objects, deltas first.
-    pub(crate) fn names(&self) -> Vec<String> {
-        let mut names: Vec<String> =
-            self.segments.iter().flat_map(|stored| stored.chunk_names()).collect();
-        names.extend(self.marks.iter().map(DamageMark::name));
+    /// Returns the names of the objects that belong to no segment.
+    pub(crate) fn other_names(&self) -> Vec<String> {
+        let mut names = Vec::from_iter(self.marks.iter().map(DamageMark::name));
         names.extend(self.temporary_files.iter().map(|object| object.name.clone()));
         names.extend(self.notices.keys().map(|name| format!("{NOTICES_FOLDER}/{name}")));
-        names.sort_by(|a, b| b.cmp(a));
         names
     }
+}
+
+/// The sort key of a catalog's segments.
+fn order(stored: &StoredSegment) -> (u64, i64, u64) {
+    (stored.segment.index, stored.written, stored.segment.id)
 }

@@ -41,7 +41,7 @@ impl LegacyKeys {
         let legacy_segments: Vec<_> = catalog
             .segments
             .iter()
-            .filter(|stored| stored.segment.key().is_none() && stored.has_all_chunks())
+            .filter(|stored| stored.key().is_none() && stored.has_all_chunks())
             .collect();
         let mut segment_runs: Vec<_> =
             legacy_segments.chunk_by(|a, b| is_delta(a) && is_delta(b)).collect();

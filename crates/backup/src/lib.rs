@@ -40,6 +40,7 @@
 //!
 //! A listing gives a [`Catalog`], and the [`Planner`] computes from it what can be restored. A restore
 //! ([`History`]), the status and the verification ([`Auditor`]), and the cleanup ([`Retention`]) all ask it.
+//! The catalog of a long history folds its old deltas into *runs*, so that it stays small.
 //!
 //! # Content
 //!
@@ -72,6 +73,7 @@ mod reader;
 mod repository;
 mod restore;
 mod retention;
+mod runs;
 mod segment;
 mod stored;
 mod writer;
@@ -81,7 +83,7 @@ pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
 pub use dates::{TIME_FORMS, read_time, time};
-pub use destination::objects::{ListedObject, Objects};
+pub use destination::objects::{ListedObject, Objects, PageVisitor};
 pub use destination::threads::allow_folder_io_on_runtime;
 pub use error::{Error, Result};
 pub use fork::Fork;

@@ -6,8 +6,9 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
 use crate::chunk::{self, Chunk, Entry, SMALL_OBJECT_BYTES};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::repository::Repository;
+use crate::runs::batches;
 use crate::stored::StoredSegment;
 
 /// Number of chunks that are fetched at once.
@@ -22,14 +23,24 @@ pub struct Pages {
 impl Pages {
     /// Reads `segments` of a history in this order.
     pub fn new(repository: &Repository, history: &str, segments: Vec<Arc<StoredSegment>>) -> Pages {
-        Pages {
-            chunks: fetch_chunks(repository, history, &segments, PREFETCH_CHUNKS),
-            current_chunk: Chunk::default(),
-        }
+        let repository = repository.clone();
+        let history = history.to_owned();
+        let chunk_streams = stream::iter(batches(&segments)).then(move |batch| {
+            let repository = repository.clone();
+            let history = history.clone();
+            async move {
+                let segments = repository.unfold(&history, &batch).await?;
+                match segments.iter().find(|stored| stored.chunks.is_empty()) {
+                    Some(lost) => Err(Error::Missing(format!("a delta of {}", lost.segment))),
+                    None => Ok(fetch_chunks(&repository, &history, &segments, PREFETCH_CHUNKS)),
+                }
+            }
+        });
+        Pages { chunks: chunk_streams.try_flatten().boxed(), current_chunk: Chunk::default() }
     }
 
     /// Like [`Pages::new`], but prefetches only small segments, because a running member has little memory to
-    /// spare.
+    /// spare. `segments` must be [unfolded](Repository::unfold).
     pub fn in_member(
         repository: &Repository,
         history: &str,

@@ -13,6 +13,8 @@ use crate::destination::folder::Folder;
 use crate::destination::objects::Objects;
 use crate::error::{Error, Result};
 use crate::key::Keyring;
+use crate::runs::batches;
+use crate::stored::StoredSegment;
 
 /// The most objects that S3 deletes in one request.
 const DELETE_BATCH_OBJECTS_MAX: usize = 1000;
@@ -178,9 +180,28 @@ impl Repository {
     ///
     /// Fails with the errors of [`Repository::delete`].
     pub async fn delete_history(&self, history: &str, catalog: &Catalog) -> Result<usize> {
-        let names = catalog.names();
-        self.delete(history, &names).await?;
-        Ok(names.len())
+        let mut other_names = catalog.other_names();
+        let mut count = 0;
+        // Delete the newest deltas first, so that an interruption leaves a shorter history without gaps.
+        for batch in batches(&catalog.segments).iter().rev() {
+            let mut names = self.object_names(history, batch).await?;
+            names.append(&mut other_names);
+            names.sort_by(|a, b| b.cmp(a));
+            self.delete(history, &names).await?;
+            count += names.len();
+        }
+        self.delete(history, &other_names).await?;
+        Ok(count + other_names.len())
+    }
+
+    /// Returns the names of the objects of `segments`, which may include runs.
+    pub(crate) async fn object_names(
+        &self,
+        history: &str,
+        segments: &[Arc<StoredSegment>],
+    ) -> Result<Vec<String>> {
+        let segments = self.unfold(history, segments).await?;
+        Ok(segments.iter().flat_map(|stored| stored.chunk_names()).collect())
     }
 }
 

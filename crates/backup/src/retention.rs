@@ -32,11 +32,20 @@ pub struct Retention {
 /// The objects that a history does not need.
 #[derive(Clone, Debug, Default)]
 pub struct Expired {
-    /// The names of the expired objects, relative to the history's folder.
-    pub names: Vec<String>,
+    /// The expired segments and runs, oldest first.
+    pub segments: Vec<Arc<StoredSegment>>,
+    /// The names of the other expired objects, relative to the history's folder.
+    pub other_names: Vec<String>,
     /// Set if a full backup is among the expired objects: the newer full backup that replaces it as the start
     /// of the retention window. The caller should verify the replacement before deleting anything.
     pub new_base: Option<Arc<StoredSegment>>,
+}
+
+impl Expired {
+    /// Returns true if nothing has expired.
+    pub fn is_empty(&self) -> bool {
+        self.segments.is_empty() && self.other_names.is_empty()
+    }
 }
 
 impl Retention {
@@ -66,9 +75,11 @@ impl Retention {
                 expired_before_window(catalog, &planner, &decryptable_planner, window_start, now)
             })
             .unwrap_or_default();
-        expired.names.extend(failed_upload_objects(catalog, &planner, now));
-        expired.names.sort();
-        expired.names.dedup();
+        expired.segments.extend(failed_uploads(catalog, &planner, now));
+        expired.segments.sort_by_key(|stored| (stored.segment.index, stored.segment));
+        expired.segments.dedup();
+        let stale_files = catalog.temporary_files.iter().filter(|it| is_abandoned(it.written, now));
+        expired.other_names.extend(stale_files.map(|file| file.name.clone()));
         expired
     }
 }
@@ -161,22 +172,19 @@ fn expired_before_window(
             && is_older_than(stored, window_start)
             && !kept_ids.contains(&stored.segment.id)
     };
-    let mut names: Vec<String> = catalog
-        .segments
-        .iter()
-        .filter(is_expired)
-        .flat_map(|stored| stored.chunk_names())
-        .collect();
     let replaces_full_backup = planner.lineage.full_backups.iter().any(|full| is_expired(&full));
     // A damage mark is deleted one cleanup later than its segment.
     let first_index = catalog.segments.first().map_or(0, |first| first.segment.index);
     let marks = catalog.marks.iter().filter(|mark| mark.index < first_index);
-    names.extend(marks.map(|mark| mark.name()));
-    Expired { names, new_base: replaces_full_backup.then(|| Arc::clone(base)) }
+    Expired {
+        segments: catalog.segments.iter().filter(is_expired).cloned().collect(),
+        other_names: marks.map(|mark| mark.name()).collect(),
+        new_base: replaces_full_backup.then(|| Arc::clone(base)),
+    }
 }
 
-/// Returns the chunks of uploads that will never finish, because they were superseded or abandoned.
-fn failed_upload_objects(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<String> {
+/// Returns the uploads that will never finish, because they were superseded or abandoned.
+fn failed_uploads(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<Arc<StoredSegment>> {
     let failed_segments = catalog.segments.iter().filter(|stored| {
         // Keep an incomplete delta if later segments refer to it as their parent. Its upload must once have
         // finished, and its name is what links those segments to the earlier ones.
@@ -185,12 +193,7 @@ fn failed_upload_objects(catalog: &Catalog, planner: &Planner, now: i64) -> Vec<
                 || planner.segments().any(|other| supersedes(other, stored)))
             && (stored.segment.kind == Kind::Full || !has_children(catalog, stored.segment.id))
     });
-    let stale_file_names = catalog
-        .temporary_files
-        .iter()
-        .filter(|object| is_abandoned(object.written, now))
-        .map(|object| object.name.clone());
-    failed_segments.flat_map(|stored| stored.chunk_names()).chain(stale_file_names).collect()
+    failed_segments.cloned().collect()
 }
 
 fn is_abandoned(written_at: i64, now: i64) -> bool {

@@ -30,8 +30,8 @@ impl Kind {
     }
 }
 
-/// A full backup or a delta, as its name describes it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+/// A full backup or a delta, as its name describes it. The order is that of the names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Segment {
     /// Distinguishes a full backup from a delta.
     pub kind: Kind,

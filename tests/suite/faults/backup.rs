@@ -11,6 +11,7 @@ mod forced;
 mod handover;
 mod hangs;
 mod keys;
+mod long_histories;
 mod mixed_releases;
 mod moments;
 mod outages;

@@ -18,7 +18,7 @@ use object_store::path::Path;
 use object_store::{Certificate, ClientOptions, ObjectStoreExt, RetryConfig};
 
 use crate::destination::listing::{Client, Lister};
-use crate::destination::objects::{ListedObject, Objects};
+use crate::destination::objects::{ListedObject, Objects, PageVisitor};
 use crate::destination::profile;
 use crate::destination::timeout::{self, Request};
 use crate::error::{Error, Result};
@@ -130,22 +130,11 @@ impl Cloud {
             .to_owned()
     }
 
-    async fn list_from(&self, folder: &str, start: Option<&str>) -> Result<Vec<ListedObject>> {
-        let client = self.client()?;
-        let prefix = self.path(folder);
-        let request = Request::list(folder);
-        let listing = async {
-            match start.map(|start| self.path(start)) {
-                Some(start) => self.lister.list_after(&*client, &request, &prefix, &start).await,
-                None => self.lister.list(&*client, &request, &prefix).await,
-            }
-        };
-        let mut objects = self.send(&request, listing).await?;
+    fn with_relative_names(&self, mut objects: Vec<ListedObject>) -> Vec<ListedObject> {
         for object in &mut objects {
             object.name = self.name(&object.name);
         }
-        objects.sort_by(|a, b| a.name.cmp(&b.name));
-        Ok(objects)
+        objects
     }
 
     /// Waits for the response to a request. Any failure discards the client, so that the next request reloads
@@ -194,15 +183,50 @@ impl Objects for Cloud {
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        self.list_from(folder, None).boxed()
+        async move {
+            let mut objects = Vec::new();
+            let mut collect = |page| {
+                objects.extend(page);
+                true
+            };
+            self.scan(folder, &mut collect).await?;
+            objects.sort_by(|a, b| a.name.cmp(&b.name));
+            Ok(objects)
+        }
+        .boxed()
     }
 
-    fn list_after<'a>(
+    fn scan<'a>(
+        &'a self,
+        folder: &'a str,
+        visit: &'a mut PageVisitor<'_>,
+    ) -> BoxFuture<'a, Result<()>> {
+        async move {
+            let client = self.client()?;
+            let request = Request::list(folder);
+            let mut visit = |page| visit(self.with_relative_names(page));
+            let folder = self.path(folder);
+            self.send(&request, self.lister.scan(&*client, &request, &folder, &mut visit)).await
+        }
+        .boxed()
+    }
+
+    fn list_between<'a>(
         &'a self,
         folder: &'a str,
         start: &'a str,
+        end: Option<&'a str>,
     ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        self.list_from(folder, Some(start)).boxed()
+        async move {
+            let client = self.client()?;
+            let request = Request::list(folder);
+            let [folder, start] = [folder, start].map(|name| self.path(name));
+            let end = end.map(|end| String::from(self.path(end)));
+            let listing =
+                self.lister.list_between(&*client, &request, &folder, &start, end.as_deref());
+            Ok(self.with_relative_names(self.send(&request, listing).await?))
+        }
+        .boxed()
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {

@@ -6,10 +6,14 @@
 //! `object_store::LocalFileSystem` cannot set these modes, and it creates a missing root, which here means a
 //! disk that is not mounted.
 //!
+//! A directory has no order. A listing therefore reads it once for every [`SORTED_NAMES_MAX`] files, and
+//! keeps only the next names each time.
+//!
 //! A call on a network file system can hang, and cannot be cancelled. Each request therefore runs on a
 //! detached thread, which no shutdown waits for. After a timeout the thread stops at its next checkpoint. At
 //! most it finishes publishing one complete object, or deleting one that was not needed.
 
+use std::collections::BinaryHeap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -24,7 +28,9 @@ use kvd_base::directory::{NameSync, replace_with};
 use percent_encoding::percent_decode_str;
 use tokio::sync::oneshot;
 
-use crate::destination::objects::{ListedObject, Objects, UNFINISHED_SUFFIX};
+use crate::destination::objects::{
+    ListedObject, Objects, PageVisitor, UNFINISHED_SUFFIX, is_between, keep_smallest,
+};
 use crate::destination::threads;
 use crate::destination::timeout::{Progress, Request};
 use crate::error::{Error, Result};
@@ -34,6 +40,11 @@ const HUNG_THREADS_MAX: usize = 4;
 const HUNG_THREADS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A file is read in pieces of this size. Each piece restarts the request's timeout.
 const READ_BYTES: u64 = 1 << 20;
+/// This many names need 14 MiB.
+const SORTED_NAMES_MAX: usize = 100_000;
+const PAGE_OBJECTS: usize = 1000;
+/// A checkpoint wakes another thread, which costs more than reading a directory entry.
+const ENTRIES_PER_CHECKPOINT: usize = 100;
 
 /// A destination in an existing directory.
 #[derive(Debug)]
@@ -88,6 +99,41 @@ impl Folder {
         }
         .boxed()
     }
+
+    /// Passes the objects after `start`, up to and including `end`, to `visit` in the order of their names.
+    async fn scan_between(
+        &self,
+        folder: &str,
+        start: &str,
+        end: Option<&str>,
+        visit: &mut PageVisitor<'_>,
+    ) -> Result<()> {
+        let mut next_start = Some(start.to_owned());
+        while let Some(start) = next_start {
+            let prefix = folder.to_owned();
+            let end = end.map(str::to_owned);
+            let pending_names = self.run_blocking(Request::list(folder), move |root, progress| {
+                fs::metadata(root)?;
+                let mut names = BinaryHeap::new();
+                visit_files(&root.join(&prefix), &prefix, progress, &mut |name| {
+                    if is_between(name, &start, end.as_deref()) {
+                        keep_smallest(&mut names, Box::<str>::from(name), SORTED_NAMES_MAX);
+                    }
+                })?;
+                Ok(names.into_sorted_vec())
+            });
+            let names = pending_names.await?;
+            next_start = names.get(SORTED_NAMES_MAX - 1).map(|last| last.to_string());
+            for page in names.chunks(PAGE_OBJECTS).map(<[_]>::to_vec) {
+                let request = Request::list(folder);
+                let objects = self.run_blocking(request, |root, it| describe_files(root, page, it));
+                if !visit(objects.await?) {
+                    return Ok(());
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Converts the path of a `file://` URL to a directory path. Decodes escapes such as `%20`, unless the
@@ -134,14 +180,33 @@ impl Objects for Folder {
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
-        let prefix = folder.to_owned();
-        self.run_blocking(Request::list(folder), move |root, progress| {
-            fs::metadata(root)?;
+        self.list_between(folder, "", None)
+    }
+
+    fn scan<'a>(
+        &'a self,
+        folder: &'a str,
+        visit: &'a mut PageVisitor<'_>,
+    ) -> BoxFuture<'a, Result<()>> {
+        self.scan_between(folder, "", None, visit).boxed()
+    }
+
+    fn list_between<'a>(
+        &'a self,
+        folder: &'a str,
+        start: &'a str,
+        end: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Vec<ListedObject>>> {
+        async move {
             let mut objects = Vec::new();
-            list_recursively(&root.join(&prefix), &prefix, &mut objects, progress)?;
-            objects.sort_by(|a, b| a.name.cmp(&b.name));
+            let mut collect = |page| {
+                objects.extend(page);
+                true
+            };
+            self.scan_between(folder, start, end, &mut collect).await?;
             Ok(objects)
-        })
+        }
+        .boxed()
     }
 
     fn folders(&self) -> BoxFuture<'_, Result<Vec<String>>> {
@@ -211,39 +276,65 @@ fn create_folders(root: &Path, folder: &Path) -> io::Result<()> {
     }
 }
 
-fn list_recursively(
+/// Passes the name of each file below `folder` to `visit`, with `prefix` in the place of `folder`.
+fn visit_files(
     folder: &Path,
     prefix: &str,
-    objects: &mut Vec<ListedObject>,
     progress: &Progress,
+    visit: &mut dyn FnMut(&str),
 ) -> io::Result<()> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?,
     };
-    for entry in entries {
-        progress.checkpoint()?;
+    let mut name = format!("{prefix}/");
+    for (position, entry) in entries.enumerate() {
+        if position % ENTRIES_PER_CHECKPOINT == 0 {
+            progress.checkpoint()?;
+        }
         let entry = entry?;
-        let Ok(name) = entry.file_name().into_string() else {
+        let Ok(file_name) = entry.file_name().into_string() else {
             continue;
         };
-        let name = format!("{prefix}/{name}");
-        // Skip a file whose metadata cannot be read, because it may have been deleted during the listing.
-        let Ok(metadata) = entry.metadata() else {
-            continue;
-        };
-        if metadata.is_dir() {
-            list_recursively(&entry.path(), &name, objects, progress)?;
+        name.truncate(prefix.len() + 1);
+        name.push_str(&file_name);
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            visit_files(&entry.path(), &name, progress, visit)?;
         } else {
-            let modified_at = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
-            objects.push(ListedObject {
-                name,
-                size: metadata.len(),
-                written: modified_at.map_or(0, |time| time.as_secs() as i64),
-            });
+            visit(&name);
         }
     }
     Ok(())
+}
+
+/// Returns the size and time of each file, except for those that were deleted during the listing.
+fn describe_files(
+    root: &Path,
+    names: Vec<Box<str>>,
+    progress: &Progress,
+) -> io::Result<Vec<ListedObject>> {
+    let mut objects = Vec::new();
+    for name in names {
+        progress.checkpoint()?;
+        let metadata = match fs::symlink_metadata(root.join(&*name)) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::NotFound | ErrorKind::StaleNetworkFileHandle
+                ) =>
+            {
+                continue;
+            }
+            metadata => metadata?,
+        };
+        let modified_at = metadata.modified()?.duration_since(SystemTime::UNIX_EPOCH);
+        objects.push(ListedObject {
+            name: name.into(),
+            size: metadata.len(),
+            written: modified_at.map_or(0, |time| time.as_secs() as i64),
+        });
+    }
+    Ok(objects)
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvd_base::clock::unix_seconds;
 use tokio::runtime::Handle;
 
 use crate::catalog::Catalog;
@@ -12,7 +13,7 @@ use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Chain, LinkRequirement, Plan, Planner};
 use crate::restore::replay::Tables;
-use crate::restore::timeline;
+use crate::restore::timeline::{self, Moment};
 use crate::stored::StoredSegment;
 
 /// The point to restore.
@@ -56,7 +57,9 @@ pub struct Restored<T> {
     pub output: T,
     /// The restored revision.
     pub revision: i64,
-    /// The log index of the last segment that was read. See [`Planner::up_to`].
+    /// When that revision was written, in seconds since 1970, if it was chosen by time.
+    pub written_at: Option<i64>,
+    /// The log index of the last segment that was read. See [`History::up_to`].
     pub index: u64,
     /// Warnings that the caller must show to the user.
     pub warnings: Vec<String>,
@@ -79,7 +82,8 @@ impl History {
             (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
             _ => return Err(ambiguous_history_error(repository, &names, choice.flag_prefix).await),
         };
-        let catalog = Catalog::read(repository, &name).await?;
+        let branch_id = choice.branch.and_then(|text| u64::from_str_radix(text, 16).ok());
+        let catalog = Catalog::read_for(repository, &name, branch_id).await?;
         let flag = format!("--{}branch", choice.flag_prefix);
         let branch = choice.branch.map(|text| find_branch(&catalog, &name, &flag, text));
         let planner = Planner::new(&catalog, branch.transpose()?);
@@ -107,6 +111,17 @@ impl History {
         Ok(History { repository: repository.clone(), name, planner })
     }
 
+    /// Excludes the segments that end after the log index `index`, so that later uploads cannot affect a
+    /// restore.
+    ///
+    /// Fails with [`Error::Unrestorable`] if no segment ends at that index, or with [`Error::Store`].
+    pub async fn up_to(mut self, index: u64) -> Result<History> {
+        let deltas = &mut self.planner.lineage.deltas;
+        let next = Vec::from_iter(deltas.iter().find(|it| it.segment.index > index).cloned());
+        self.repository.unfold_among(&self.name, deltas, &next).await?;
+        Ok(History { planner: self.planner.up_to(index)?, ..self })
+    }
+
     /// Plans how to reach `target`, and passes the plan to `restore`. If an object turns out to be unusable,
     /// plans again without its segment. `cause` extracts the backup error from the caller's error type.
     /// Blocks.
@@ -126,8 +141,11 @@ impl History {
         let mut skip_reasons: Vec<String> = Vec::new();
         let mut has_only_key_errors = true;
         loop {
-            let error = match self.plan(&planner, target, runtime) {
-                Ok((plan, mut warnings)) => {
+            let error = match self.plan(&mut planner, target, runtime) {
+                Ok((plan, moment)) => {
+                    let written_at = moment.as_ref().map(|moment| moment.written_at);
+                    let mut warnings = Vec::from_iter(moment.and_then(|moment| moment.warning));
+                    warnings.extend(missing_edits_warning(&plan));
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
                     if has_open_gap {
@@ -141,7 +159,7 @@ impl History {
                     }));
                     match restore(plan) {
                         Ok(output) => {
-                            return Ok(Restored { output, revision, index, warnings });
+                            return Ok(Restored { output, revision, written_at, index, warnings });
                         }
                         Err(error) => error,
                     }
@@ -174,34 +192,51 @@ impl History {
         }
     }
 
-    /// Returns the plan for `target`, with warnings. It prefers segments that the given keys can decrypt. If
-    /// there are none, reading the plan fails with the ID of the missing key.
+    /// Returns the plan for `target`, and the moment that a time has selected. It prefers segments that the
+    /// given keys can decrypt. If there are none, reading the plan fails with the ID of the missing key.
     fn plan(
         &self,
-        planner: &Planner,
+        planner: &mut Planner,
         target: Target,
         runtime: &Handle,
-    ) -> Result<(Plan, Vec<String>)> {
-        let decryptable_planner = planner.clone().with_keys(self.repository.keys());
-        let (revision, warning) = match target {
+    ) -> Result<(Plan, Option<Moment>)> {
+        let (revision, moment) = match target {
             Target::Newest => (None, None),
             Target::Revision(revision) => (Some(revision), None),
             Target::Time(seconds) => {
+                let now = unix_seconds();
+                while self.unfold(
+                    &timeline::segments_near(planner, seconds, now),
+                    planner,
+                    runtime,
+                )? {}
                 let mut read = |stored: &Arc<StoredSegment>| self.read_times(stored, runtime);
-                let (revision, warning) = timeline::revision_at(planner, seconds, &mut read)?;
-                (Some(revision), warning)
+                let moment = timeline::moment_at(planner, seconds, now, &mut read)?;
+                (Some(moment.revision), Some(moment))
             }
         };
-        let plan = decryptable_planner.plan(revision).or_else(|_| planner.plan(revision))?;
-        let mut warnings = Vec::from_iter(warning);
-        if plan.may_lack_edits {
-            let revision = plan.segments.first().map_or(0, |full| full.segment.revision);
-            warnings.push(format!(
-                "the delta that ends at revision {revision} is missing from the backup. All keys are \
-                 intact, but a change of leases, users or roles right after that revision may be missing"
-            ));
+        loop {
+            let decryptable_planner = planner.clone().with_keys(self.repository.keys());
+            let plan = decryptable_planner.plan(revision).or_else(|_| planner.plan(revision))?;
+            if !self.unfold(&plan.segments, planner, runtime)? {
+                return Ok((plan, moment));
+            }
         }
-        Ok((plan, warnings))
+    }
+
+    /// Unfolds the runs among `segments` in `planner`. Returns false if there are none.
+    fn unfold(
+        &self,
+        segments: &[Arc<StoredSegment>],
+        planner: &mut Planner,
+        runtime: &Handle,
+    ) -> Result<bool> {
+        if !segments.iter().any(|stored| stored.is_run()) {
+            return Ok(false);
+        }
+        let deltas = &mut planner.lineage.deltas;
+        runtime.block_on(self.repository.unfold_among(&self.name, deltas, segments))?;
+        Ok(true)
     }
 
     /// Returns the pairs of revision and Unix time that a segment contains, sorted by revision.
@@ -214,6 +249,14 @@ impl History {
         times.sort_unstable();
         Ok(times)
     }
+}
+
+fn missing_edits_warning(plan: &Plan) -> Option<String> {
+    let revision = plan.segments.first().filter(|_| plan.may_lack_edits)?.segment.revision;
+    Some(format!(
+        "the delta that ends at revision {revision} is missing from the backup. All keys are \
+         intact, but a change of leases, users or roles right after that revision may be missing"
+    ))
 }
 
 fn find_branch(catalog: &Catalog, name: &str, flag: &str, text: &str) -> Result<u64> {

@@ -103,17 +103,14 @@ impl Planner {
     pub fn with_keys(self, keys: &Keyring) -> Planner {
         let undecryptable_ids: Vec<u64> = self
             .segments()
-            .filter(|stored| stored.segment.key().is_some_and(|key| !keys.accepts(key)))
+            .filter(|stored| stored.key().is_some_and(|key| !keys.accepts(key)))
             .map(|stored| stored.segment.id)
             .collect();
         self.without(undecryptable_ids)
     }
 
-    /// Excludes the segments that end after the log index `index`, so that later uploads cannot affect a
-    /// plan.
-    ///
-    /// Fails with [`Error::Unrestorable`] if no segment ends at that index.
-    pub fn up_to(mut self, index: u64) -> Result<Planner> {
+    /// Implements [`History::up_to`](crate::History::up_to). No run may span `index`.
+    pub(crate) fn up_to(mut self, index: u64) -> Result<Planner> {
         if !self.segments().any(|stored| stored.segment.index == index) {
             return Err(Error::Unrestorable(format!(
                 "no upload ends at log index {index}: use the --log-index that was printed when you \

@@ -1,8 +1,11 @@
 //! Finds the revision that was current at a time.
 //!
-//! A revision's timestamp comes from the member that accepted the write, whose clock may have been wrong. Two
-//! checks apply: a revision cannot be older than its predecessor, or newer than its upload by the
-//! destination's clock. If the result depends on a timestamp that fails a check, the lookup fails.
+//! A revision's timestamp comes from the member that accepted the write, whose clock may have been wrong. A
+//! revision cannot be older than its predecessor, newer than its upload by the destination's clock, or in the
+//! future. If the result depends on a timestamp that breaks one of these rules, the lookup fails.
+//!
+//! A local folder shares the member's clock, so a wrong timestamp agrees with its own upload time. It shows
+//! only while it lies in the future, or when a later segment was uploaded before it.
 
 use std::sync::Arc;
 
@@ -24,6 +27,15 @@ pub(crate) fn timestamp_of(entry: &Entry) -> Option<(i64, i64)> {
     }
 }
 
+/// The result of a lookup.
+pub(crate) struct Moment {
+    pub(crate) revision: i64,
+    /// When the revision was written, in seconds since 1970.
+    pub(crate) written_at: i64,
+    /// Set if the revision may be the wrong one.
+    pub(crate) warning: Option<String>,
+}
+
 /// One step of the timeline: a segment that adds revisions.
 struct TimedSegment<'a> {
     stored: &'a Arc<StoredSegment>,
@@ -36,8 +48,13 @@ struct TimedSegment<'a> {
 }
 
 /// Returns the segments in which a time can be looked up, in revision order: every delta that adds revisions,
-/// and every full backup whose last revision no delta contains.
-fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
+/// and every full backup whose last revision no delta contains. Also returns how many of them end by
+/// `target_seconds`.
+fn build_timeline(
+    planner: &Planner,
+    target_seconds: i64,
+    now: i64,
+) -> (Vec<TimedSegment<'_>>, usize) {
     let mut segments: Vec<_> = planner
         .lineage
         .deltas
@@ -55,11 +72,13 @@ fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
     // If every segment's timestamp is later than its upload time, the destination's clock is behind.
     let upload_delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
     let clock_skew_seconds = upload_delays.max().unwrap_or(0).min(0);
+    // Nothing was uploaded after this second, unless the target shows that this machine's clock is behind.
+    let latest_upload = if target_seconds <= now { now + 1 } else { i64::MAX };
     let mut timeline = Vec::new();
     let mut latest_trusted_time = i64::MIN;
     for stored in segments {
         let claimed_time = stored.segment.seconds;
-        let uploaded_at = stored.written - clock_skew_seconds;
+        let uploaded_at = (stored.written - clock_skew_seconds).min(latest_upload);
         let has_suspect_time = claimed_time > uploaded_at + CLOCK_SKEW_MAX
             || claimed_time + CLOCK_SKEW_MAX < latest_trusted_time;
         if !has_suspect_time {
@@ -78,30 +97,46 @@ fn build_timeline(planner: &Planner) -> Vec<TimedSegment<'_>> {
             next_trusted_time = step.seconds;
         }
     }
-    timeline
+    let past_count = timeline.iter().take_while(|step| step.seconds <= target_seconds).count();
+    (timeline, past_count)
+}
+
+/// Returns the segments that [`moment_at`] looks into. They must not be runs.
+pub(crate) fn segments_near(
+    planner: &Planner,
+    target_seconds: i64,
+    now: i64,
+) -> Vec<Arc<StoredSegment>> {
+    let (timeline, past_count) = build_timeline(planner, target_seconds, now);
+    let steps = timeline.iter().take(past_count + 2).skip(past_count.saturating_sub(1));
+    steps.map(|step| Arc::clone(step.stored)).collect()
 }
 
 fn has_revision(segment: &Segment, revision: i64) -> bool {
     segment.revision == revision || segment.kind == Kind::Delta && segment.since < revision
 }
 
-/// Returns the last revision written at or before the Unix time `target_seconds`, with a warning if the
-/// result may be wrong.
+/// Returns the last revision written at or before the Unix time `target_seconds`.
 ///
 /// Fails with [`Error::Unrestorable`] if that time precedes the backup or falls into a gap, or if the clocks
 /// disagree. Errors from `read_times` are passed on.
-pub(crate) fn revision_at(
+pub(crate) fn moment_at(
     planner: &Planner,
     target_seconds: i64,
+    now: i64,
     read_times: &mut ReadTimes<'_>,
-) -> Result<(i64, Option<String>)> {
-    let timeline = build_timeline(planner);
-    let past_steps = timeline.iter().take_while(|step| step.seconds <= target_seconds);
-    let (earlier, later) = timeline.split_at(past_steps.count());
+) -> Result<Moment> {
+    let (timeline, past_count) = build_timeline(planner, target_seconds, now);
+    let (earlier, later) = timeline.split_at(past_count);
     let previous = earlier.last();
     let previous_revision = previous.map_or(0, |previous| previous.stored.segment.revision);
-    let warning = previous
-        .and_then(|it| late_upload_warning(it, (previous_revision, it.seconds), target_seconds));
+    let previous_end = Moment {
+        revision: previous_revision,
+        written_at: previous.map_or(0, |previous| previous.seconds),
+        warning: previous.and_then(|it| {
+            late_upload_warning(it, (previous_revision, it.seconds), target_seconds)
+        }),
+    };
     // If the requested time is exactly when the previous segment ends, the result is that segment's last
     // revision, even if a gap follows.
     let is_at_previous_end = previous.is_some_and(|previous| previous.seconds == target_seconds);
@@ -110,52 +145,67 @@ pub(crate) fn revision_at(
         // planner, which fails unless the newest state can be restored.
         let newest_revision = planner.newest().map(|newest| newest.segment.revision);
         return if is_at_previous_end || newest_revision == Some(previous_revision) {
-            Ok((previous_revision, warning))
+            Ok(previous_end)
         } else {
-            Ok((planner.plan(None)?.revision, warning))
+            Ok(Moment { revision: planner.plan(None)?.revision, ..previous_end })
         };
     };
-    // `step` is the first segment that ends after the requested time. If it was uploaded long after its
-    // timestamp, and the next segment's timestamp is implausible, either timestamp could be wrong.
-    let is_contradicted = later.get(1).is_some_and(|next| next.has_suspect_time)
-        && step.uploaded_at > step.seconds + CLOCK_SKEW_MAX;
     let segment = step.stored.segment;
-    if step.has_suspect_time || is_contradicted {
-        return Err(clock_disagreement_error(step, previous, target_seconds));
+    let disagreement =
+        |witness| clock_disagreement_error(step, witness, previous, target_seconds, now);
+    if let Some(witness) = find_contradiction(step, &later[1..], previous) {
+        return Err(disagreement(witness));
     }
     let mut start_revision = segment.revision;
     if segment.kind == Kind::Delta {
         start_revision = segment.since;
         let times = read_times(step.stored)?;
         if !are_timestamps_plausible(&times, step, previous) {
-            return Err(clock_disagreement_error(step, previous, target_seconds));
+            return Err(disagreement(step));
         }
-        let has_ended_by_target = |full: &Arc<StoredSegment>| {
+        let has_ended_by_target = |full: &&Arc<StoredSegment>| {
             full.segment.revision >= start_revision && full.segment.seconds <= target_seconds
         };
+        let earlier_full = planner.lineage.full_backups.iter().find(has_ended_by_target);
         // Use the delta's timestamps only if the requested time does not fall into a gap before the delta.
         let covers_time = previous.is_some() && previous_revision >= start_revision
             || times.first().is_some_and(|(_, first)| *first <= target_seconds)
-            || planner.lineage.full_backups.iter().any(has_ended_by_target);
+            || earlier_full.is_some();
         if covers_time {
             let revision = last_revision_until(&times, target_seconds, segment.revision);
             let timestamp = times.iter().rfind(|(timed_revision, _)| *timed_revision <= revision);
             let late_warning = timestamp
                 .and_then(|timestamp| late_upload_warning(step, *timestamp, target_seconds));
-            return Ok((revision, late_warning.or(warning)));
+            let written_at = (timestamp.map(|(_, seconds)| *seconds))
+                .or(earlier_full.map(|full| full.segment.seconds))
+                .unwrap_or(previous_end.written_at);
+            let warning = late_warning.or(previous_end.warning);
+            return Ok(Moment { revision, written_at, warning });
         }
     }
     if is_at_previous_end || previous.is_some() && segment.revision == previous_revision + 1 {
-        return Ok((previous_revision, warning));
+        return Ok(previous_end);
     }
-    if let Some(revision) =
-        revision_from_full_backup(planner, target_seconds, start_revision, read_times)?
-    {
-        let warning = "the requested time was looked up in a full backup, whose timestamps are accurate \
-            only to ten seconds";
-        return Ok((revision, Some(warning.to_owned())));
+    moment_from_full_backup(planner, target_seconds, start_revision, read_times)?
+        .ok_or_else(|| uncovered_time_error(step, previous, target_seconds))
+}
+
+/// Returns the segment whose upload time casts doubt on the timestamp of `step`, which may be `step` itself.
+fn find_contradiction<'a>(
+    step: &'a TimedSegment<'a>,
+    later: &'a [TimedSegment<'a>],
+    previous: Option<&TimedSegment<'_>>,
+) -> Option<&'a TimedSegment<'a>> {
+    // If `step` was uploaded long after its timestamp, and the next segment's timestamp is implausible,
+    // either timestamp could be wrong.
+    let is_contradicted = later.first().is_some_and(|next| next.has_suspect_time)
+        && step.uploaded_at > step.seconds + CLOCK_SKEW_MAX;
+    if step.has_suspect_time || is_contradicted {
+        return Some(step);
     }
-    Err(uncovered_time_error(step, previous, target_seconds))
+    // An upload that seems even older than `previous` only shows that the destination's clock was behind.
+    let earliest = previous.map_or(i64::MIN, |previous| previous.seconds - CLOCK_SKEW_MAX);
+    later.iter().find(|it| (earliest..step.seconds - CLOCK_SKEW_MAX).contains(&it.uploaded_at))
 }
 
 /// Returns the error for a requested time that precedes the backup or falls into a gap.
@@ -177,20 +227,40 @@ fn uncovered_time_error(
 /// Finds the revision that was current at the Unix time `target_seconds` from a full backup's timestamps,
 /// which are less precise than a delta's. Used if no delta covers that time. The result is capped at the
 /// revision `revision_max`.
-fn revision_from_full_backup(
+fn moment_from_full_backup(
     planner: &Planner,
     target_seconds: i64,
     revision_max: i64,
     read_times: &mut ReadTimes<'_>,
-) -> Result<Option<i64>> {
-    let full = planner
-        .chains(LinkRequirement::Exact)
-        .map(|chain| chain.full)
-        .find(|full| full.segment.revision >= revision_max);
-    let times = full.map(read_times).transpose()?.unwrap_or_default();
-    let covers_time = times.first().is_some_and(|(_, first)| *first <= target_seconds);
-    Ok(covers_time
-        .then(|| last_revision_until(&times, target_seconds, revision_max).min(revision_max)))
+) -> Result<Option<Moment>> {
+    let mut full_backups = planner.chains(LinkRequirement::Exact).map(|chain| chain.full);
+    let Some(full) = full_backups.find(|full| full.segment.revision >= revision_max) else {
+        return Ok(None);
+    };
+    let times = read_times(full)?;
+    if let Some((revision, seconds)) = times.iter().find(|(_, seconds)| *seconds > target_seconds)
+        && *revision <= revision_max
+        && *seconds > full.written.max(full.segment.seconds) + CLOCK_SKEW_MAX
+    {
+        return Err(Error::Unrestorable(format!(
+            "the state at {} is uncertain, because a member's clock was ahead: revision {revision} has the \
+             time {}, but reached the backup destination at {}. Choose a revision from {} on with --revision",
+            time(target_seconds),
+            time(*seconds),
+            time(full.written),
+            revision - 1
+        )));
+    }
+    let revision = last_revision_until(&times, target_seconds, revision_max).min(revision_max);
+    let past_times = times.iter().take_while(|(_, seconds)| *seconds <= target_seconds);
+    let timestamp = past_times.enumerate().filter(|(n, it)| *n == 0 || it.0 <= revision).last();
+    let warning = "the requested time was looked up in a full backup, whose timestamps are accurate \
+        only to ten seconds";
+    Ok(timestamp.map(|(_, &(_, written_at))| Moment {
+        revision,
+        written_at,
+        warning: Some(warning.to_owned()),
+    }))
 }
 
 /// Returns the revision that was current at the Unix time `target_seconds`. `times` contains pairs of
@@ -239,19 +309,24 @@ fn late_upload_warning(
 
 fn clock_disagreement_error(
     step: &TimedSegment<'_>,
+    witness: &TimedSegment<'_>,
     previous: Option<&TimedSegment<'_>>,
     target_seconds: i64,
+    now: i64,
 ) -> Error {
     let segment = step.stored.segment;
     let last_known = previous.map_or(segment.since, |previous| previous.stored.segment.revision);
+    let evidence = if witness.stored.written > now + CLOCK_SKEW_MAX {
+        format!("this machine's clock shows only {}", time(now))
+    } else {
+        format!("reached the backup destination by {}", time(witness.stored.written))
+    };
     Error::Unrestorable(format!(
         "the state at {} is uncertain, because clocks disagree about the revisions {} to {}: the last \
-         one has the time {}, but reached the backup destination at {}. Choose a revision from {last_known} \
-         on with --revision",
+         one has the time {}, but {evidence}. Choose a revision from {last_known} on with --revision",
         time(target_seconds),
         last_known + 1,
         segment.revision,
         time(segment.seconds),
-        time(step.stored.written)
     ))
 }

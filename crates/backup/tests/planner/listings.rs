@@ -57,10 +57,8 @@ fn without(mut segments: Vec<Segment>, ids: &[u64]) -> Vec<Segment> {
 fn expired(segments: &[Segment], head: u64, day: i64, keep: i64, idle_seconds: i64) -> Vec<u64> {
     let retention =
         Retention { keep: Some(keep * DAY), clock: day * DAY, idle_seconds: idle_seconds * DAY };
-    let names = retention.expired(&catalog(segments), head, &Keyring::default(), &[]).names;
-    let is_expired =
-        |segment: &&Segment| names.iter().any(|name| name.starts_with(&segment.to_string()));
-    segments.iter().filter(is_expired).map(|segment| segment.id).collect()
+    let expired = retention.expired(&catalog(segments), head, &Keyring::default(), &[]);
+    expired.segments.iter().map(|stored| stored.segment.id).collect()
 }
 
 #[test]
@@ -133,8 +131,8 @@ fn an_unfinished_full_backup_does_not_count_and_is_removed() {
             &[],
         )
     };
-    assert!(expired(60).names.is_empty());
-    assert_eq!(expired(DAY).names, [name]);
+    assert!(expired(60).is_empty());
+    assert_eq!(Vec::from_iter(expired(DAY).segments.iter().map(|it| it.segment.id)), [9]);
 }
 
 #[test]
@@ -216,7 +214,9 @@ fn a_quiet_branch_stays_one_after_the_cleanup_of_a_busy_clone() {
     let retention = Retention { keep: Some(8 * DAY), clock: 40 * DAY, idle_seconds: 0 };
     let expired =
         retention.expired(&Catalog::of("h", listing.clone()), 8, &Keyring::default(), &[]);
-    listing.retain(|object| !expired.names.iter().any(|name| object.name.ends_with(name)));
+    listing.retain(|object| {
+        !expired.segments.iter().any(|it| object.name.contains(&it.segment.to_string()))
+    });
     let planner = Planner::new(&Catalog::of("h", listing), None);
     assert_eq!(planner.branches().len(), 1);
 }
@@ -235,7 +235,7 @@ fn time_passes_without_uploads_but_not_by_a_clock_that_jumped() {
     let ahead = |segment| ListedObject { written: 1000 * DAY, ..object(segment) };
     let catalog = Catalog::of("h", history().iter().map(ahead).collect());
     let retention = Retention { keep: Some(30 * DAY), clock: 1000 * DAY, idle_seconds: 0 };
-    assert!(retention.expired(&catalog, 5, &Keyring::default(), &[]).names.is_empty());
+    assert!(retention.expired(&catalog, 5, &Keyring::default(), &[]).is_empty());
 }
 
 #[test]

@@ -6,5 +6,6 @@ mod clones;
 mod cluster;
 mod legacy_keys;
 mod listings;
+mod long_histories;
 mod memory;
 mod model;

@@ -244,7 +244,9 @@ impl Run<'_> {
         let clock = self.now() + if self.chance(5) { 400 * DAY } else { 0 };
         let retention = Retention { keep: Some(KEEP), clock, idle_seconds: 0 };
         let mut auditor = Auditor::new(&self.repository(), HISTORY);
-        self.runtime.block_on(auditor.clean_up(&self.catalog(), self.head(), retention)).unwrap();
+        let catalog = self.catalog();
+        let expired = self.runtime.block_on(auditor.expired(&catalog, self.head(), retention));
+        self.runtime.block_on(auditor.clean_up(&catalog, &expired.unwrap())).unwrap();
     }
 
     fn step(&mut self) {

@@ -49,7 +49,7 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
     let mut history = runtime.block_on(History::open(&repository, choice))?;
     let newest = history.planner.newest().map(|newest| newest.segment);
     if let Some(index) = args.log_index {
-        history.planner = history.planner.up_to(index)?;
+        history = runtime.block_on(history.up_to(index))?;
     }
     let to_directory = |member: &NewMember| {
         let restore = Restore {
@@ -106,6 +106,9 @@ fn print(
     out: &mut dyn Write,
 ) -> Outcome {
     writeln!(out, "Restored revision {} of history {}", restored.revision, history)?;
+    if let Some(written_at) = restored.written_at {
+        writeln!(out, "Revision {} was written at {}", restored.revision, time(written_at))?;
+    }
     if let Some(newest) = newest {
         let last = newest.revision;
         let time = time(newest.seconds);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -64,6 +65,8 @@ struct Content {
     behavior: Behavior,
     /// The number of times that each object has been listed.
     listing_counts: BTreeMap<String, usize>,
+    /// The number of requests that were answered, and of the listings among them.
+    request_counts: (usize, usize),
     /// The name after which each continuation token resumes, or `None` if the token has expired. A token is
     /// an index into this list.
     tokens: Vec<Option<String>>,
@@ -85,6 +88,7 @@ impl Bucket {
             port: Port::reserve()?,
             content: Arc::new(Mutex::new(Content {
                 listing_counts: BTreeMap::new(),
+                request_counts: (0, 0),
                 tokens: Vec::new(),
                 objects: BTreeMap::new(),
                 written: BTreeMap::new(),
@@ -149,9 +153,19 @@ impl Bucket {
 
     /// Adds an object without a request.
     pub fn add(&self, name: String) {
+        self.add_dated(name, "x".into(), SystemTime::now());
+    }
+
+    /// Adds an object as if it had been uploaded at the time `written`.
+    pub fn add_dated(&self, name: String, body: Bytes, written: SystemTime) {
         let mut content = self.content.lock();
-        content.written.insert(name.clone(), SystemTime::now());
-        content.objects.insert(name, "x".into());
+        content.written.insert(name.clone(), written);
+        content.objects.insert(name, body);
+    }
+
+    /// Returns the number of requests since the last call, and of the listings among them.
+    pub fn take_request_counts(&self) -> (usize, usize) {
+        std::mem::take(&mut self.content.lock().request_counts)
     }
 
     /// Returns the number of times that an object has been listed.
@@ -237,6 +251,8 @@ async fn answer(
     let path = head.uri.path().trim_start_matches('/');
     let key = path.split_once('/').map_or("", |(_, key)| key).to_owned();
     let query = head.uri.query().unwrap_or_default();
+    content.request_counts.0 += 1;
+    content.request_counts.1 += usize::from(head.method == Method::GET && key.is_empty());
     Ok(match head.method {
         Method::PUT => {
             content.written.insert(key.clone(), content.now());
@@ -308,25 +324,27 @@ fn list(content: &mut Content, query: &str) -> Option<String> {
     }
     let delimiter = field("delimiter");
     let mut xml = String::from("<ListBucketResult>");
-    let mut folder = String::new();
     let late = match content.behavior {
         Behavior::ListsLate(late) => late,
         _ => Duration::ZERO,
     };
     let now = content.now();
-    let listed = content.objects.iter().filter(|(key, _)| {
-        let age = now.duration_since(content.written[*key]);
-        key.starts_with(&prefix) && **key > start && !age.is_ok_and(|age| age < late)
-    });
-    for (position, (key, object)) in listed.enumerate() {
-        let rest = &key[prefix.len()..];
+    let mut start = start.max(prefix.clone());
+    let mut position = 0;
+    while let Some((key, object)) =
+        content.objects.range((Bound::Excluded(start), Bound::Unbounded)).next()
+        && let Some(rest) = key.strip_prefix(&prefix)
+    {
+        start = key.clone();
+        if now.duration_since(content.written[key]).is_ok_and(|age| age < late) {
+            continue;
+        }
         if !delimiter.is_empty()
-            && let Some((own, _)) = rest.split_once('/')
+            && let Some((folder, _)) = rest.split_once('/')
         {
-            if own != folder {
-                folder = own.to_owned();
-                xml += &format!("<CommonPrefixes><Prefix>{prefix}{own}/</Prefix></CommonPrefixes>");
-            }
+            xml += &format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>");
+            // `0` follows `/`, so this skips the rest of the folder.
+            start = format!("{prefix}{folder}0");
             continue;
         }
         xml += &format!(
@@ -336,7 +354,8 @@ fn list(content: &mut Content, query: &str) -> Option<String> {
             humantime::format_rfc3339_millis(content.written[key])
         );
         *content.listing_counts.entry(key.clone()).or_default() += 1;
-        if position + 1 == PAGE_SIZE {
+        position += 1;
+        if position == PAGE_SIZE {
             let token = content.tokens.len();
             content.tokens.push(Some(key.clone()));
             xml += &format!("<NextContinuationToken>{token}</NextContinuationToken>");
