@@ -19,6 +19,7 @@ export function timeOf(times, revision) {
   return known ? new Date(known[1] * 1_000).toLocaleString() : '';
 }
 
+const CLOCK_SKEW_SECONDS_MAX = 10;
 const UNITS = { s: 1, m: 60, h: 3_600, d: 86_400, w: 604_800 };
 const AGE = /(\d+(?:\.\d+)?) ?([smhdw]) ?/g;
 
@@ -41,7 +42,7 @@ function secondsAt(text, now) {
 
 /**
  * Converts a revision or a time to a revision. Returns null if the history that is known begins later. Throws
- * an Error with the reason if the text is invalid.
+ * an Error with the reason if the text is invalid, or if the result depends on a time in the future.
  */
 export function revisionAt(text, times, now = Date.now()) {
   if (/^[1-9]\d{0,18}$/.test(text)) return text;
@@ -49,6 +50,13 @@ export function revisionAt(text, times, now = Date.now()) {
   const next = times.findIndex(([, seconds]) => seconds > wanted);
   if (next < 0) throw new Error('Nothing has been written since then.');
   const before = times[next][0] - 1;
+  // After a write with a clock that was ahead, all later revisions have that write's time until it has passed.
+  if (times[next][1] > now / 1_000 + CLOCK_SKEW_SECONDS_MAX) {
+    throw new Error(
+      `Revision ${before + 1} is dated ${timeOf(times, before + 1)}, which is in the future. Either a member's clock ` +
+        `was ahead, or this computer's clock is behind. Enter a revision instead: ${before} is the last one with a trustworthy time.`,
+    );
+  }
   // Revision 1 is the store without keys, so nothing is missing before revision 2.
   return next === 0 && before > 1 ? null : String(before);
 }

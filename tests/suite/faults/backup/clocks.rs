@@ -17,23 +17,38 @@ use super::{URL, read, refused, restore, status, wait_fresh, wait_verification};
 
 const DAY: i64 = 24 * 3600;
 
-/// The clock of a member.
-struct Clock(File);
+/// A clock for members and tools.
+pub struct Clock {
+    file: File,
+    variables: [(&'static str, String); 2],
+}
 
 impl Clock {
-    /// Gives the only member of a cluster, which must not run, a clock of its own.
-    fn give_to(cluster: &mut Cluster) -> Result<Clock> {
+    /// Gives the members of a cluster, which must not run, a clock of their own.
+    pub fn give_to(cluster: &mut Cluster) -> Result<Clock> {
         let library = shim::compile(cluster.folder(), "clock", include_str!("clock.c"))?;
         let path = cluster.folder().join("ahead");
-        let clock = Clock(File::create(&path)?);
+        let variables = [
+            ("LD_PRELOAD", library.display().to_string()),
+            ("KVD_TEST_CLOCK", path.display().to_string()),
+        ];
+        let clock = Clock { file: File::create(&path)?, variables };
         clock.set_ahead(0)?;
-        cluster.members[0].set_variable("LD_PRELOAD", library.display());
-        cluster.members[0].set_variable("KVD_TEST_CLOCK", path.display());
+        for member in &mut cluster.members {
+            for (name, value) in clock.variables() {
+                member.set_variable(name, value);
+            }
+        }
         Ok(clock)
     }
 
-    fn set_ahead(&self, seconds: i64) -> Result<()> {
-        Ok(self.0.write_all_at(&seconds.to_ne_bytes(), 0)?)
+    /// Returns the variables with which a program uses this clock.
+    pub fn variables(&self) -> [(&'static str, String); 2] {
+        self.variables.clone()
+    }
+
+    pub fn set_ahead(&self, seconds: i64) -> Result<()> {
+        Ok(self.file.write_all_at(&seconds.to_ne_bytes(), 0)?)
     }
 }
 
@@ -76,7 +91,11 @@ async fn wait_until(is_reached: impl Fn() -> bool) -> Result<()> {
 }
 
 async fn start(bucket: &Bucket) -> Result<(Cluster, Clock)> {
-    let arguments = ["--backup-to", URL, "--backup-interval", "200ms", "--backup-keep", "1h"];
+    start_keeping(bucket, "1h").await
+}
+
+async fn start_keeping(bucket: &Bucket, keep: &str) -> Result<(Cluster, Clock)> {
+    let arguments = ["--backup-to", URL, "--backup-interval", "200ms", "--backup-keep", keep];
     let mut cluster = Cluster::prepare(1, &arguments)?;
     bucket.give_to(&mut cluster.members[0]);
     let clock = Clock::give_to(&mut cluster)?;
@@ -238,5 +257,58 @@ async fn a_quiet_moment_in_the_window_is_found_after_a_cleanup() -> Result<()> {
     let dir = cluster.folder().join("restored");
     restore(URL, &[&at], &dir, &bucket.variables())?;
     ensure!(read(&dir, "a")? == (revision, Some("quiet".to_owned())));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_time_is_refused_while_a_later_revision_is_dated_in_the_future() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let (cluster, clock) = start_keeping(&bucket, "14d").await?;
+    let member = &cluster.members[0];
+    let kvctl = Kvctl::of(member);
+    let first = member.put("a", "first").await?;
+    let before = quiet_moment().await?;
+    member.put("a", "second").await?;
+    wait_fresh(member).await?;
+    // The bucket's clock is wrong too, as that of a local folder would be.
+    let wrong = put_after(|| set_both_ahead(&bucket, &clock, 8), &bucket, member, "wrong").await?;
+    wait_fresh(member).await?;
+    set_both_ahead(&bucket, &clock, 0)?;
+    quiet_moment().await?;
+    let good = member.put("a", "good").await?;
+    let after = quiet_moment().await?;
+    let last = member.put("a", "mistake").await?;
+    wait_fresh(member).await?;
+
+    let time = after.trim_start_matches("--at=");
+    for command in [
+        &["revert", "a", "--yes", "--to", time][..],
+        &["diff", "a", "--from", time],
+        &["get", "a", &after],
+        &["compaction", time],
+    ] {
+        let said = kvctl.fail(command)?;
+        let advice = format!("Specify a revision instead: {}", wrong - 1);
+        ensure!(said.contains("clock was ahead") && said.contains(&advice), "{said}");
+    }
+    ensure!(member.status().await?.header.is_some_and(|header| header.revision == last));
+
+    // The backup has the true times of the later revisions.
+    let dir = cluster.folder().join("restored");
+    let said = restore(URL, &[&after], &dir, &bucket.variables())?;
+    ensure!(said.contains(&format!("Revision {good} was written at 2")), "{said}");
+    ensure!(read(&dir, "a")? == (good, Some("good".to_owned())));
+
+    // Once the wrong time has passed, only the order of the uploads shows it.
+    clock.set_ahead(9 * 3600)?;
+    let variables = [&bucket.variables()[..], &clock.variables()].concat();
+    let said = refused(URL, &[&after], &cluster.folder().join("refused"), &variables)?;
+    ensure!(said.contains("clocks disagree"), "{said}");
+    clock.set_ahead(0)?;
+
+    let time = before.trim_start_matches("--at=");
+    let (code, said) = kvctl.code_and_text(&["revert", "a", "--yes", "--to", time])?;
+    ensure!(said.contains(&format!("Revision {first} was written at 2")), "{code:?}: {said}");
+    ensure!(kvctl.succeed(&["get", "a", "--print-value-only"])? == "first\n");
     Ok(())
 }

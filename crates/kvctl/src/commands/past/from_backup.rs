@@ -15,7 +15,7 @@ use prost::Message;
 use tokio::runtime::Handle;
 
 use super::changes::KeysAtRevision;
-use super::times::{HistoryPoint, RevisionTimes, current_revision};
+use super::times::{HistoryPoint, RevisionTimes, current_revision, describe_choice};
 use crate::args::{BackupSourceArgs, Globals};
 use crate::commands::Session;
 use crate::commands::output::notify;
@@ -215,7 +215,7 @@ impl Backup {
             return None;
         }
         let current = current_revision(client, probe_key).await.ok()?;
-        let earlier = RevisionTimes::fetch(client).await.revision_at(unix_time);
+        let earlier = RevisionTimes::fetch(client).await.revision_at(unix_time).ok().flatten();
         Some(earlier.filter(|revision| *revision > 0).unwrap_or(current))
     }
 
@@ -245,6 +245,9 @@ impl Backup {
             .await
             .map_err(|error| Failure::error(error.to_string()))?
             .map_err(backup_failure)?;
+        if let Some(written_at) = restored.written_at {
+            notify(to, &describe_choice(restored.revision, written_at))?;
+        }
         for warning in &restored.warnings {
             notify(to, &format!("Warning: {warning}"))?;
         }

@@ -19,7 +19,7 @@ use super::later_writes;
 use super::plan::{
     LISTED_KEYS_MAX, Plan, PlanStyle, guarded_txn, lease_of, print_list, revert_command, value_of,
 };
-use super::times::{HistoryPoint, current_revision, resolve_past_revision};
+use super::times::{HistoryPoint, current_revision, describe_server_choice, resolve_past_revision};
 use crate::args::{Globals, RevertArgs};
 use crate::commands::keys::lease_cache::LeaseCache;
 use crate::commands::output::{confirm, key_excerpt};
@@ -68,6 +68,8 @@ async fn plan_and_revert(
     let (period, action) = describe_target(args, difference.from, &mut remarks)?;
     if let Some(backup) = &backup {
         remarks.extend(backup.describe_source_with_warning(client).await);
+    } else {
+        remarks.extend(describe_server_choice(client, &args.to, difference.from).await);
     }
     let mut warnings = Vec::new();
     if args.only_deleted {

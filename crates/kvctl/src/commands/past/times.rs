@@ -1,7 +1,12 @@
 //! Converts times to revisions, so that `--from=10m` means the state of ten minutes ago.
+//!
+//! The recorded times never decrease. After one write with a clock that was ahead, all later revisions have
+//! that write's time until it has passed, so a time in the future says nothing about the revisions from there
+//! on.
 
 use chrono::{DateTime, Local, Utc};
 use kvd_backup::TIME_FORMS;
+use kvd_base::clock::unix_seconds;
 use kvd_client::{Client, Error, GetOptions};
 
 use super::replay::{key_or_prefix_span, read_past_events};
@@ -12,6 +17,8 @@ use crate::failure::Failure;
 const EMPTY_STORE_REVISION: i64 = 1;
 /// The text shown when the user asks for a time before the server's oldest retained revision.
 const TIME_BEFORE_HISTORY_MESSAGE: &str = "the history begins later";
+/// A recorded time may be this many seconds ahead of this machine's clock.
+const CLOCK_SKEW_SECONDS_MAX: i64 = 10;
 
 /// Sorted `(revision, Unix time in seconds)` pairs that say when revisions were written. kvd keeps one-second
 /// resolution for a day. etcd records no such times, so the list is empty for etcd.
@@ -44,14 +51,47 @@ impl RevisionTimes {
 
     /// Returns the revision that was current at `unix_time`, or 0 if that is the latest revision.
     /// Returns `None` if `unix_time` precedes the first recorded time.
-    pub(crate) fn revision_at(&self, unix_time: i64) -> Option<i64> {
+    ///
+    /// Fails if the result depends on a recorded time that lies in the future.
+    pub(crate) fn revision_at(&self, unix_time: i64) -> Result<Option<i64>, Failure> {
         let next = self.0.partition_point(|(_, recorded)| *recorded <= unix_time);
+        let now = unix_seconds();
         match (next, self.0.get(next)) {
-            (0, _) => None,
-            (_, Some((revision, _))) => Some(revision - 1),
-            (_, None) => Some(0),
+            (_, Some(&(revision, recorded))) if recorded > now + CLOCK_SKEW_SECONDS_MAX => {
+                Err(Failure::error(format!(
+                    "cannot tell which revision was current at {}: revision {revision} is dated {}, but \
+                     this machine's clock shows {}. Either a member's clock was ahead, or this clock is \
+                     behind. Specify a revision instead: {} is the last one with a trustworthy time, and \
+                     `kvctl history KEY` shows the revisions of a key",
+                    kvd_backup::time(unix_time),
+                    kvd_backup::time(recorded),
+                    kvd_backup::time(now),
+                    revision - 1
+                )))
+            }
+            (0, _) => Ok(None),
+            (_, Some((revision, _))) => Ok(Some(revision - 1)),
+            (_, None) => Ok(Some(0)),
         }
     }
+}
+
+/// Returns the sentence that lets the user check which revision a time has selected.
+pub(crate) fn describe_choice(revision: i64, written_at: i64) -> String {
+    format!("Revision {revision} was written at {}.", kvd_backup::time(written_at))
+}
+
+/// Like [`describe_choice`], for the server's `revision` that the argument `text` has selected. Returns
+/// `None` if `text` is a revision, or if the server knows no time.
+pub(crate) async fn describe_server_choice(
+    client: &Client,
+    text: &str,
+    revision: i64,
+) -> Option<String> {
+    if !is_time(text) {
+        return None;
+    }
+    Some(describe_choice(revision, RevisionTimes::fetch(client).await.unix_time_of(revision)?))
 }
 
 /// Timestamps for watch events: the recorded time for replayed events, and the current time for live ones.
@@ -166,7 +206,7 @@ async fn locate_in_history(
         HistoryPoint::Time(time) => time,
     };
     let times = RevisionTimes::fetch(client).await;
-    if let Some(revision) = times.revision_at(time.timestamp()) {
+    if let Some(revision) = times.revision_at(time.timestamp())? {
         return Ok(ResolvedRevision::At(revision));
     }
     // No revision time is known that early. That also happens if the server is unreachable or the store is
@@ -300,10 +340,10 @@ mod tests {
     #[test]
     fn times_and_revisions_are_translated() {
         let times = RevisionTimes(vec![(5, 1000), (9, 1020)]);
-        assert_eq!(times.revision_at(999), None);
-        assert_eq!(times.revision_at(1000), Some(8));
-        assert_eq!(times.revision_at(1019), Some(8));
-        assert_eq!(times.revision_at(1020), Some(0));
+        assert_eq!(times.revision_at(999).ok(), Some(None));
+        assert_eq!(times.revision_at(1000).ok(), Some(Some(8)));
+        assert_eq!(times.revision_at(1019).ok(), Some(Some(8)));
+        assert_eq!(times.revision_at(1020).ok(), Some(Some(0)));
         assert_eq!(times.formatted_time_of(4), None);
         assert_eq!(times.formatted_time_of(8).as_deref(), Some("1970-01-01T00:16:40Z"));
     }
