@@ -22,6 +22,7 @@
 //!      ├ logs       committed entries never change
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
 //!      ├ renewals   a run of its own, in which the next leader has missed a lease renewal
+//!      ├ batches    a run of its own, in which forwarded renewals are lost, delayed or cut off
 //!      ├ tokens     a run of its own, with logins and the expiry of tokens
 //!      ├ impatient  a run of its own, with locks, and clients that time out and retry
 //!      ├ history    every response to the `callers` and `watchers` equals the state at its revision
@@ -56,6 +57,7 @@
 #![cfg(target_os = "linux")]
 
 mod backups;
+mod batches;
 mod callers;
 mod checks;
 mod clients;
@@ -179,6 +181,9 @@ scenarios! {
     }
     fn a_new_leader_learns_of_a_renewal_that_it_missed(): seeds::all(1) {
         missed_renewal => renewals::play,
+    }
+    fn forwarded_renewals_end_no_lease_early_and_delay_no_other(): seeds::all(1) {
+        renewal_batches => batches::play,
     }
     fn a_backup_is_as_fresh_as_it_reports_and_catches_up(): seeds::all(1) {
         backup_of_one => async |random| backups::play(1, random).await,

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use kvd_member::cluster::damage::{self, Monitor};
-use kvd_member::cluster::lease::expiry_loop;
+use kvd_member::cluster::lease::{batches, expiry_loop};
 use kvd_member::cluster::{compactor, corruption, no_space, protocol, tokens};
 use kvd_member::replica::context::MemberContext;
 use kvd_member::replica::{leaderless, shortage};
@@ -28,6 +28,7 @@ pub(crate) fn start(
         ("raft status", watch_status(member(), Arc::clone(supervisor)).boxed()),
         ("leader check", leaderless::run(member())),
         ("lease expiry", expiry_loop::run(member())),
+        ("lease forwarding", batches::run(member())),
         ("compaction", compactor::run(member())),
         ("disk space", no_space::run(member())),
         ("shortage", shortage::run(member())),

@@ -5,6 +5,7 @@ use kvd_base::ids::MemberId;
 use kvd_state::leases::TimeToLive;
 use tonic::{Response, Status};
 
+use super::batches;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::{self, Client};
 use crate::replica::raft_view::RaftView;
@@ -12,17 +13,23 @@ use crate::replica::raft_view::RaftView;
 /// The result of a lease request on the member that was believed to be the leader.
 pub enum LeaderReply<T> {
     NotLeader,
+    /// The request would have to wait for the log, and its caller does not want to.
+    Deferred,
     Unknown,
     Known(T),
 }
 
 /// Asks the leader to renew a lease, and returns its TTL. Returns `None` if the leader cannot be reached.
 pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<LeaderReply<i64>> {
-    let (mut client, to) = leader(member)?;
-    let request = LeaseRenewRequest { address: Some(member.address(to)), id };
-    let reply = answer(&member.raft, to, client.renew(request)).await?;
+    let mut reply = batches::renew(member, id).await?;
+    if reply.outcome() == LeaseOutcome::LeaseDeferred {
+        let (mut client, to) = client(member)?;
+        let request = LeaseRenewRequest { address: Some(member.address(to)), id };
+        reply = answer(&member.raft, to, client.renew(request)).await?;
+    }
     Some(match reply.outcome() {
         LeaseOutcome::LeaseNotLeader => LeaderReply::NotLeader,
+        LeaseOutcome::LeaseDeferred => LeaderReply::Deferred,
         LeaseOutcome::LeaseUnknown => LeaderReply::Unknown,
         LeaseOutcome::LeaseFound => LeaderReply::Known(reply.ttl),
     })
@@ -31,7 +38,7 @@ pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<LeaderReply
 /// Asks the leader how much time is left of a lease. Returns [`TimeToLive::NotPrimary`] if the
 /// leader cannot be reached.
 pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) -> TimeToLive {
-    let Some((mut client, to)) = leader(member) else {
+    let Some((mut client, to)) = client(member) else {
         return TimeToLive::NotPrimary;
     };
     let request = LeaseTtlRequest { address: Some(member.address(to)), id, keys };
@@ -39,7 +46,7 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
         return TimeToLive::NotPrimary;
     };
     match reply.outcome() {
-        LeaseOutcome::LeaseNotLeader => TimeToLive::NotPrimary,
+        LeaseOutcome::LeaseNotLeader | LeaseOutcome::LeaseDeferred => TimeToLive::NotPrimary,
         LeaseOutcome::LeaseUnknown => TimeToLive::Unknown,
         LeaseOutcome::LeaseFound => {
             TimeToLive::Known { ttl: reply.ttl, granted_ttl: reply.granted_ttl, keys: reply.keys }
@@ -48,7 +55,7 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
 }
 
 /// Returns a client for the leader, and its ID. Returns `None` if no leader is known or this member leads.
-fn leader(member: &MemberContext) -> Option<(Client, MemberId)> {
+pub(super) fn client(member: &MemberContext) -> Option<(Client, MemberId)> {
     let to = member.raft.leader()?;
     if to == member.member_id {
         return None;
@@ -57,7 +64,7 @@ fn leader(member: &MemberContext) -> Option<(Client, MemberId)> {
 }
 
 /// Waits for `reply` from the leader `to`. Returns `None` if the call fails or another member becomes leader.
-async fn answer<T>(
+pub(super) async fn answer<T>(
     raft: &RaftView,
     to: MemberId,
     reply: impl Future<Output = Result<Response<T>, Status>>,

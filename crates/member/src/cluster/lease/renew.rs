@@ -36,8 +36,8 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
     let renewing = async {
         loop {
             if member.raft.is_leader() {
-                match renew_here(member, id).await? {
-                    LeaderReply::NotLeader => {}
+                match renew_here(member, id, WhenSlow::Wait).await? {
+                    LeaderReply::NotLeader | LeaderReply::Deferred => {}
                     LeaderReply::Unknown => return Ok(None),
                     LeaderReply::Known(ttl) => return Ok(Some(ttl)),
                 }
@@ -45,7 +45,7 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
                 match leader::renew(member, id).await {
                     Some(LeaderReply::Unknown) => return Ok(None),
                     Some(LeaderReply::Known(ttl)) => return Ok(Some(ttl)),
-                    Some(LeaderReply::NotLeader) | None => {}
+                    Some(LeaderReply::NotLeader | LeaderReply::Deferred) | None => {}
                 }
             }
             pause(&member.raft).await;
@@ -121,8 +121,19 @@ fn out_of_time(raft: &RaftView) -> Error {
     }
 }
 
+/// What [`renew_here`] does if the lease is unknown, expired or checkpointed, and so must wait for the log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum WhenSlow {
+    Wait,
+    Defer,
+}
+
 /// Renews a lease if this member is the leader. Fails if applying lags, or a required proposal fails.
-pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderReply<i64>> {
+pub async fn renew_here(
+    member: &Arc<MemberContext>,
+    id: i64,
+    when_slow: WhenSlow,
+) -> Result<LeaderReply<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
     // If the renewal's time will be sent to a quorum, their replies also confirm that this member leads, so
@@ -131,6 +142,7 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderRe
     let term = match noting {
         Some(term) => Some(term),
         None if is_known => verify_leadership(member, Wait::ForQuorum).await?,
+        None if when_slow == WhenSlow::Defer => return Ok(LeaderReply::Deferred),
         None => verify_leadership(member, Wait::UntilApplied).await?,
     };
     let Some(term) = term else {
@@ -153,6 +165,9 @@ pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderRe
                 return Ok(LeaderReply::Known(ttl));
             }
             Renewal::Expired(mut settled) | Renewal::Checkpointed(mut settled) => {
+                if when_slow == WhenSlow::Defer {
+                    return Ok(LeaderReply::Deferred);
+                }
                 // Wait until the lease is revoked, its checkpoint is cleared, or this member is deposed. Each
                 // of those closes the channel.
                 while settled.changed().await.is_ok() {}
