@@ -26,7 +26,8 @@ KVD_ONLY = "{compare} --json {json} --kvd {programs}/kvd"
 BOTH = KVD_ONLY + " --etcd {etcd}"
 FLEET = "--members 3 --workloads fleet --auth simple --rounds 1"
 SURGE = "--members 3 --workloads surge --rounds 1 --seconds 9"
-GO_FLEET = "go -C benches/fleet run . -server {programs}/kvd"
+GO_KVD = "go -C benches/fleet run . -server {programs}/kvd"
+GO_ETCD = "go -C benches/fleet run . -server {etcd}"
 MIRROR = "benches/mirror.py {programs} {etcd}"
 
 
@@ -35,7 +36,7 @@ def nodes(count: int) -> str:
             "--seconds 20 --compact-every 20")
 
 
-# A command either writes a report to {json}, or prints one run as JSON.
+# A command either writes a report to {json}, or prints each run as a line of JSON.
 PARTS = {
     "peak": [f"{BOTH} --members 3 --workloads peak --seconds 5"],
     "peak-tls": [f"{BOTH} --members 3 --workloads peak --seconds 5 --tls --auth simple"],
@@ -48,8 +49,10 @@ PARTS = {
     "fleet-300": [f"{BOTH} {FLEET} --clients 300"],
     "fleet-3000": [f"{KVD_ONLY} {FLEET} --clients 3000 --tls"],
     "fleet-10000": [f"{KVD_ONLY} {FLEET} --clients 10000 --tls"],
-    "go-500": [f"{GO_FLEET} -clients 500 -cpu-percent 10 -key {key}" for key in ("rsa", "ec")],
-    "go-3000": [f"{GO_FLEET} -clients 3000 -pause 5s -key {key}" for key in ("rsa", "ec", "rsa", "ec", "rsa")],
+    "go-500": [f"{GO_KVD} -clients 500 -per-core 5000 -pause 10s -key {key}" for key in ("rsa", "ec")],
+    "go-3000": [f"{GO_KVD} -clients 3000 -pause 10s"],
+    "go-per-core": [f"{GO_ETCD} -search -per-core 5000 -login none",
+                    *(f"{GO_KVD} -search -per-core 20000 -login {login}" for login in ("none", "certificate", "password"))],
     # The parts that write gigabytes come last, because the disk stays slow for a while.
     "mirror": [f"{MIRROR} {options}" for options in ("--members 3", "--members 3 --slow-syncs", "--mib 1024")],
     "nodes-500": [f"{BOTH} {nodes(500)} --rounds 1"],
@@ -87,7 +90,7 @@ def measure(commands: list[str], options: argparse.Namespace) -> dict[str, Any]:
                 result |= {name: value for name, value in json.load(report).items() if value}
             else:
                 output = subprocess.check_output(words, cwd=ROOT, env=environment)
-                result.setdefault("runs", []).append(json.loads(output))
+                result.setdefault("runs", []).extend(map(json.loads, output.splitlines()))
     return result | {"elapsed_seconds": round(time.monotonic() - started)}
 
 

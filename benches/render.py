@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Writes the tables and plots of README.md and docs/benchmarks.md from the results of measure.py.
+"""Writes the tables and plots of README.md and the manual from the results of measure.py.
 
 In a page, the text between <!--NAME--> and <!--end--> comes from BLOCKS[NAME].
 """
@@ -20,7 +20,12 @@ from measure import PARTS, ROOT
 SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
 NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
 SURGES = {"puts": "surge", "gets": "surge-get"}
+PAGES = ["README.md", "docs/benchmarks.md", "docs/production.md"]
 MIB = 1 << 20
+# The CPU rule of docs/production.md: 0.2 cores for 1,000 clients.
+RECOMMENDED_CLIENTS_PER_CORE = 5000
+# These parts may lack their results, in which case the pages say so.
+OPTIONAL_PARTS = ["go-3000", "go-per-core"]
 # A surge whose generator was later than this did not offer its rate.
 GENERATOR_LAG_MS_MAX = 1000
 
@@ -37,6 +42,10 @@ def read_result(part: str) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         sys.exit(f"cannot read {name}: {error}. Restore it, or measure that part again")
     return result
+
+
+def is_measured(part: str) -> bool:
+    return part not in OPTIONAL_PARTS or (ROOT / f"benches/results/{part}.json").exists()
 
 
 def select(part: str, section: str, **wanted: object) -> list[Run]:
@@ -116,8 +125,9 @@ def summary() -> str:
 
 
 def overload() -> str:
-    losses = spread([run["lost_leases"] for run in select("go-3000", "runs")])
-    text = f"3,000 Go clients on two cores lost a median of {losses} leases in a quick rolling restart"
+    parts = ["go-per-core" if is_measured("go-per-core") else "go-500", *SURGES.values()]
+    text = (f"a rolling restart is known to keep every lease only up to {number(surviving_load())} Go clients per core of each "
+            "member (scaled up from a smaller fleet)")
     shares = []
     for request, part in SURGES.items():
         for run in valid_surges(part):
@@ -125,11 +135,11 @@ def overload() -> str:
                 shares.append(f"{run['timely_per_second'] / run['offered_per_second']:.0%} of {request}")
     if shares:
         text += f", and at three times its capacity, a CPU-limited cluster answered {' and '.join(shares)} in time"
-    return f"{text} ({', '.join(name for name in versions(['go-3000', *SURGES.values()]) if name.startswith('kvd'))})"
+    return f"{text} ({', '.join(name for name in versions(parts) if name.startswith('kvd'))})"
 
 
 def machines() -> str:
-    return "; ".join(sorted({read_result(part)["machine"] for part in PARTS}))
+    return "; ".join(sorted({read_result(part)["machine"] for part in PARTS if is_measured(part)}))
 
 
 def peak() -> str:
@@ -190,13 +200,54 @@ def fleet() -> str:
     return table("Clients | Cores at rest | Peak MiB per member | Lost leases | Lost watches | Failed reads", rows)
 
 
-def go_fleet() -> str:
+def split_at_limit(runs: list[Run]) -> tuple[list[Run], list[Run]]:
+    """Returns the runs of a search at the highest load that lost no lease, and those at the next load."""
+    lossy_load = min((run["clients_per_core"] for run in runs if run["lost_leases"]), default=math.inf)
+    safe_load = max(run["clients_per_core"] for run in runs if run["clients_per_core"] < lossy_load)
+    return ([run for run in runs if run["clients_per_core"] == safe_load],
+            [run for run in runs if run["clients_per_core"] == lossy_load])
+
+
+def surviving_load() -> int:
+    """Returns the most clients per core, with passwords, that are known to keep their leases."""
+    if is_measured("go-per-core"):
+        safe_runs, _ = split_at_limit(select("go-per-core", "runs", server="kvd", login="password"))
+        return int(safe_runs[0]["clients_per_core"])
+    if any(run["lost_leases"] for run in select("go-500", "runs")):
+        sys.exit("benches/results/go-500.json has lost leases with the recommended CPU: correct docs/production.md")
+    return RECOMMENDED_CLIENTS_PER_CORE
+
+
+def cpu_rule() -> str:
+    if not is_measured("go-per-core"):
+        return "With that much, a rolling restart lost no lease"
+    factor = surviving_load() / RECOMMENDED_CLIENTS_PER_CORE
+    return f"That is a safety factor of {number(factor)}: a rolling restart lost no lease at {number(surviving_load())} clients per core"
+
+
+def go_per_core() -> str:
+    if not is_measured("go-per-core"):
+        return "\n\n*No release has been measured this way. To measure one, use `PARTS=go-per-core`.*\n"
     rows = []
-    for title, part in [("500, with 0.1 cores per member", "go-500"), ("3,000, with restarts 5 s apart", "go-3000")]:
-        runs = select(part, "runs")
-        rows.append([part, title, str(len(runs)),
-                     *(pair(runs, field, summarise=spread) for field in ("lost_leases", "failed_reads"))])
-    return table("Go clients | Runs | Lost leases | Failed reads", rows)
+    for title, server, login in [("kvd, with passwords", "kvd", "password"), ("kvd, with client certificates", "kvd", "certificate"),
+                                 ("kvd, without a login", "kvd", "none"), ("etcd, without a login", "etcd", "none")]:
+        safe_runs, lossy_runs = split_at_limit(select("go-per-core", "runs", server=server, login=login))
+        losses = " and ".join(number(run["lost_leases"]) for run in lossy_runs)
+        rows.append(["go-per-core", title, number(safe_runs[0]["clients_per_core"]),
+                     spread([run["failed_reads"] for run in safe_runs]),
+                     middle([run["client_cpu_seconds"] / run["seconds"] for run in safe_runs]),
+                     f"{losses} at {number(lossy_runs[0]['clients_per_core'])}" if lossy_runs else "not tried"])
+    return table("Server | Clients per core | Failed reads | Cores used by the clients | Leases lost at the next step, by run", rows)
+
+
+def go_fleet() -> str:
+    runs = select("go-500", "runs")
+    text = (f"With the [recommended CPU](production.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
+            f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}).")
+    if is_measured("go-3000"):
+        peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)
+        text += f" With 3,000 Go clients and no CPU limit, a member's memory peaked at {peak_mib} MiB ({versions(['go-3000'])[0]})."
+    return f"\n\n{text}\n"
 
 
 def valid_surges(part: str) -> list[Run]:
@@ -237,7 +288,8 @@ def mirror() -> str:
 BLOCKS: dict[str, Callable[[], str]] = {
     "summary": summary, "overload": overload, "machines": machines, "peak": peak, "leader-thread": leader_thread,
     "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
-    "scale": scale, "fleet": fleet, "go-fleet": go_fleet, "surge": surge, "failover": failover, "mirror": mirror,
+    "scale": scale, "fleet": fleet, "go-per-core": go_per_core, "go-fleet": go_fleet, "cpu-rule": cpu_rule,
+    "surge": surge, "failover": failover, "mirror": mirror,
 }
 
 
@@ -283,7 +335,7 @@ def plot(runs: list[Run], x_field: str, y_field: str, x_title: str, title: str, 
 def render() -> dict[str, str]:
     """Returns the content of each file."""
     block = re.compile(r"<!--([a-z-]+)-->.*?<!--end-->", re.S)
-    pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in ("README.md", "docs/benchmarks.md")}
+    pages = {name: (ROOT / name).read_text(encoding="utf-8") for name in PAGES}
     if mismatches := set(BLOCKS) ^ {name for page in pages.values() for name in block.findall(page)}:
         sys.exit(f"these blocks are only in a page or only in benches/render.py: {', '.join(sorted(mismatches))}")
     files = {name: block.sub(lambda match: f"<!--{match[1]}-->{BLOCKS[match[1]]()}<!--end-->", page)

@@ -8,6 +8,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"math"
 	"net"
 	"net/http"
 	"os"
@@ -31,6 +32,9 @@ type cluster struct {
 	directory string
 	trust     *tls.Config
 	members   []*member
+	product   string  // kvd or etcd
+	cores     float64 // each member's CPU limit, or 0 for none
+	peakBytes int64   // the most resident memory that any member has had
 }
 
 // freeAddresses avoids the ports that the kernel gives to connections, so that a restarting member keeps its own.
@@ -51,7 +55,15 @@ func (c *cluster) start(ctx context.Context) (err error) {
 	if c.directory, err = os.MkdirTemp("", "kvd-fleet-"); err != nil {
 		return err
 	}
-	if err := c.createCertificate(); err != nil {
+	version, err := exec.Command(*server, "--version").Output()
+	if err != nil {
+		return fmt.Errorf("cannot run %s: %w", *server, err)
+	}
+	c.product = "etcd"
+	if strings.Contains(string(version), "kvd Version") {
+		c.product = "kvd"
+	}
+	if err := c.createCertificates(); err != nil {
 		return err
 	}
 	addresses, err := freeAddresses(6)
@@ -71,16 +83,32 @@ func (c *cluster) start(ctx context.Context) (err error) {
 	return c.waitUntilReady(ctx, c.members...)
 }
 
-func (c *cluster) createCertificate() error {
-	openssl := exec.Command("openssl", strings.Fields("req -x509 -nodes -keyout tls.key -out tls.crt -subj /CN=member "+
-		"-addext subjectAltName=IP:127.0.0.1 -newkey "+keyOptions[*keyType])...)
+func (c *cluster) createCertificate(options string) error {
+	openssl := exec.Command("openssl", strings.Fields("req -x509 -nodes -newkey "+keyOptions[*keyType]+" "+options)...)
 	openssl.Dir = c.directory
 	if output, err := openssl.CombinedOutput(); err != nil {
 		return fmt.Errorf("openssl: %w: %s", err, output)
 	}
+	return nil
+}
+
+// createCertificates creates the members' certificate, which is also the CA of the clients' certificate.
+func (c *cluster) createCertificates() error {
+	if err := c.createCertificate("-keyout tls.key -out tls.crt -subj /CN=member -addext subjectAltName=IP:127.0.0.1"); err != nil {
+		return err
+	}
 	pem, err := os.ReadFile(filepath.Join(c.directory, "tls.crt"))
 	c.trust = &tls.Config{RootCAs: x509.NewCertPool()}
 	c.trust.RootCAs.AppendCertsFromPEM(pem)
+	if err != nil || *login != "certificate" {
+		return err
+	}
+	if err := c.createCertificate("-keyout app.key -out app.crt -subj /CN=app -CA tls.crt -CAkey tls.key " +
+		"-addext basicConstraints=CA:FALSE"); err != nil {
+		return err
+	}
+	identity, err := tls.LoadX509KeyPair(filepath.Join(c.directory, "app.crt"), filepath.Join(c.directory, "app.key"))
+	c.trust.Certificates = []tls.Certificate{identity}
 	return err
 }
 
@@ -94,6 +122,9 @@ func (c *cluster) spawn(m *member) error {
 		"--listen-peer-urls", m.peerURL, "--initial-advertise-peer-urls", m.peerURL,
 		"--cert-file", filepath.Join(c.directory, "tls.crt"), "--key-file", filepath.Join(c.directory, "tls.key"),
 		"--initial-cluster", strings.Join(peers, ","), "--log-level", "error")
+	if *login == "certificate" {
+		process.Args = append(process.Args, "--client-cert-auth", "--trusted-ca-file", filepath.Join(c.directory, "tls.crt"))
+	}
 	// A member must not inherit the settings of a real cluster, such as its backup destination.
 	process.Env = []string{}
 	process.Stderr = os.Stderr
@@ -101,34 +132,59 @@ func (c *cluster) spawn(m *member) error {
 		return err
 	}
 	m.process = process
-	if *cpuPercent > 0 {
-		return m.limitCPU()
-	}
 	return nil
 }
 
 // limitCPU moves the member into its own cgroup: below this program's in version 1, and beside it in version 2.
-func (m *member) limitCPU() error {
+func (m *member) limitCPU(cores float64) error {
+	if cores == 0 {
+		return nil
+	}
+	// A throttled member pauses for the rest of its period, so keep that short. The quota must be at least 1 ms.
+	periodMicros := max(10000, int(math.Ceil(1000/cores)))
+	quotaMicros := max(1000, int(cores*float64(periodMicros)))
 	memberships, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
 		return err
 	}
-	var parent, quotaFile string
+	var parent string
+	var limit map[string]string
 	if match := regexp.MustCompile(`[:,]cpu(?:,\w+)*:(.*)`).FindSubmatch(memberships); match != nil {
-		parent, quotaFile = "cpu"+string(match[1]), "cpu.cfs_quota_us"
+		parent = "cpu" + string(match[1])
+		limit = map[string]string{"cpu.cfs_period_us": fmt.Sprint(periodMicros), "cpu.cfs_quota_us": fmt.Sprint(quotaMicros)}
 	} else {
 		_, group, _ := strings.Cut(string(memberships), "0::")
-		parent, quotaFile = filepath.Dir(group), "cpu.max"
+		parent = filepath.Dir(group)
+		limit = map[string]string{"cpu.max": fmt.Sprint(quotaMicros, periodMicros)}
 	}
 	cgroup := filepath.Join("/sys/fs/cgroup", parent, fmt.Sprint("kvd-fleet-", os.Getpid(), "-", m.name))
 	if err := os.Mkdir(cgroup, 0o755); err != nil && !errors.Is(err, os.ErrExist) {
-		return fmt.Errorf("-cpu-percent requires permission to create cgroups: %w", err)
+		return fmt.Errorf("-per-core requires permission to create cgroups: %w", err)
 	}
 	m.cgroup = cgroup
-	return errors.Join(
-		os.WriteFile(filepath.Join(cgroup, quotaFile), fmt.Append(nil, *cpuPercent*1000), 0),
-		os.WriteFile(filepath.Join(cgroup, "cgroup.procs"), fmt.Append(nil, m.process.Process.Pid), 0),
-	)
+	for file, value := range limit {
+		if err := os.WriteFile(filepath.Join(cgroup, file), []byte(value), 0); err != nil {
+			return err
+		}
+	}
+	return os.WriteFile(filepath.Join(cgroup, "cgroup.procs"), fmt.Append(nil, m.process.Process.Pid), 0)
+}
+
+// notePeakMemory must be called before a member stops. Its final resource usage would include this program's memory.
+func (c *cluster) notePeakMemory() error {
+	for _, m := range c.members {
+		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.process.Process.Pid))
+		if err != nil {
+			return err
+		}
+		_, rest, _ := strings.Cut(string(status), "VmHWM:")
+		var kibibytes int64
+		if _, err := fmt.Sscan(rest, &kibibytes); err != nil {
+			return fmt.Errorf("%s has exited: its status has no peak memory", m.name)
+		}
+		c.peakBytes = max(c.peakBytes, kibibytes<<10)
+	}
+	return nil
 }
 
 func (c *cluster) waitUntilReady(ctx context.Context, members ...*member) error {
@@ -169,13 +225,16 @@ func (m *member) stop(signal syscall.Signal) error {
 }
 
 func (c *cluster) restart(ctx context.Context, m *member) error {
-	if err := errors.Join(m.stop(syscall.SIGTERM), ctx.Err()); err != nil {
+	if err := errors.Join(c.notePeakMemory(), m.stop(syscall.SIGTERM), ctx.Err()); err != nil {
 		return err
 	}
 	if err := c.spawn(m); err != nil {
 		return err
 	}
-	return c.waitUntilReady(ctx, m)
+	if err := c.waitUntilReady(ctx, m); err != nil {
+		return err
+	}
+	return m.limitCPU(c.cores)
 }
 
 func (c *cluster) remove() (err error) {
