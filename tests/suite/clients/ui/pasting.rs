@@ -45,16 +45,16 @@ async fn ids_and_revisions_are_accepted_as_shown() -> Result<()> {
     browser.open(&format!("{url}/ui/"))?;
     for (view, pattern) in [
         ("cluster", r"Revision\s+([\d,]+)"),
-        ("cluster", r"Newest\s+revision ([\d,]*\d)"),
+        ("cluster", r"Newest\s+revision ([\d,]{3,}\d)"),
         ("keys?p=z/", r"at revision ([\d,]*\d)"),
         ("changes?since=1100", r"to ([\d,]{4,})"),
     ] {
         let revision = copy(browser, view, pattern).await?;
         shell.expect(&format!("kvctl get z/1 --rev={revision}"), 0, "a b")?;
-        copy(browser, "keys?p=z/1100&k=z/1100", "(At revision)").await?;
+        copy(browser, "keys?p=z/1100&k=z/1100", "(Created)").await?;
         paste(browser, "revision", &revision)?;
         browser.click("button", "Search")?;
-        browser.until("location.hash.includes('r=1101')").await?;
+        browser.until(&format!("location.hash.includes('r={revision}')")).await?;
     }
     let member = copy(browser, "cluster", r"this member\s+(\w+)").await?;
     let peer_url = shell.0.members[0].peer_url();
