@@ -30,6 +30,10 @@ impl Revisions {
     /// Parses a list, or `@FILE` for a file that contains one.
     pub(crate) fn parse(text: &str) -> Result<Revisions, String> {
         let list = match text.strip_prefix('@') {
+            // The command line is parsed several times, and a pipe can be read only once.
+            Some(path) if std::fs::metadata(path).is_ok_and(|it| !it.is_file()) => {
+                return Err("expected a regular file".to_owned());
+            }
             Some(path) => std::fs::read_to_string(path).map_err(|error| error.to_string())?,
             None => text.to_owned(),
         };

@@ -1,6 +1,7 @@
 //! The printed hints and the runbook take back a whole accident, and keep another client's writes.
 
 use std::collections::BTreeMap;
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -8,6 +9,7 @@ use kvd_client::{Client, GetOptions, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{printed, test_on_kvd_and_etcd};
+use rustix::process::Signal;
 
 use super::kvctl_incidents::runbook;
 use super::kvctl_scripts::Shell;
@@ -129,6 +131,56 @@ async fn an_import_that_fails_or_is_interleaved_is_taken_back() -> Result<()> {
     bail!("the list of revisions was never saved to a file")
 }
 
+/// Returns a script that prints the keys from `web/FIRST` to `web/LAST` for `import`.
+fn wrong_keys(first: u32, last: u32) -> String {
+    format!(r#"seq {first} {last} | sed 's/.*/{{"key":"web\/&","value":"wrong &"}}/'"#)
+}
+
+#[tokio::test]
+async fn the_undo_includes_the_writes_in_flight_beside_a_refused_one() -> Result<()> {
+    let mut scene = Scene::start(None).await?;
+    scene.shell.run(
+        "kvctl user add root:pw; kvctl user add ann:pw; kvctl role add web; kvctl user grant-role ann web
+         kvctl role grant-permission web readwrite web/ --prefix",
+    )?;
+    let refused = r#"echo '{"key":"webmail","value":"a b"}'"#;
+    let import = format!(
+        "kvctl auth enable; {{ {}; {refused}; {}; }} | kvctl import --user=ann:pw ||
+         kvctl auth disable --user=root:pw",
+        wrong_keys(400, 499),
+        wrong_keys(500, 699)
+    );
+    let output = scene.shell.expect(&import, 0, "permission denied")?;
+    scene.take_back(&output.replace(" --user=ann", "")).await
+}
+
+#[tokio::test]
+async fn an_interrupted_import_prints_its_undo() -> Result<()> {
+    let mut scene = Scene::start(None).await?;
+    // These keys take much longer than the signal.
+    let script = format!("{} >keys; exec kvctl import keys", wrong_keys(400, 50_400));
+    let mut import = scene.shell.spawn(&script, "import")?;
+    wait::until("a write", DEADLINE, || async {
+        scene.shell.run("kvctl get web/400 --fail-if-missing")
+    })
+    .await?;
+    import.signal(Signal::TERM)?;
+    // A shell stops its script only if the command has died of the signal.
+    assert_eq!(import.wait_exit(DEADLINE).await?.signal(), Some(Signal::TERM.as_raw()));
+    scene.take_back(&import.log()).await
+}
+
+#[tokio::test]
+async fn undoing_a_move_removes_the_copy_of_a_key_with_a_lease() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let output = shell.run("kvctl put app/a 1 --ttl=1h; kvctl mv app/ old/")?;
+    shell.expect(&undo_in(&output)?, 0, "delete old/a\nrestore app/a, with lease")?;
+    assert_eq!(shell.run("kvctl get '' --prefix")?, "app/a\n1\n");
+    let output = shell.run("kvctl put lock 1 --ttl=1h; kvctl revert --undo=5 --with-leases -y")?;
+    ensure!(output.contains("leave out lock: it is new"), "{output}");
+    Ok(())
+}
+
 #[tokio::test]
 async fn a_list_of_revisions_keeps_the_writes_between_them() -> Result<()> {
     let folder = tempfile::tempdir()?;
@@ -140,6 +192,7 @@ async fn a_list_of_revisions_keeps_the_writes_between_them() -> Result<()> {
         kvctl put d theirs; kvctl del a";
     shell.run(accident)?;
     shell.expect("kvctl revert --undo=4,99 --yes", 1, "future revision")?;
+    shell.expect("echo 4 | kvctl revert --undo=@/dev/stdin", 1, "expected a regular file")?;
     shell.expect("kvctl revert --undo=7-6", 1, "older revision: 6-7")?;
     let plan = "delete c = 7\noverwrite b: 6 -> theirs\nrestore a = old\nUndoing revisions 4,6-7,9";
     let revert = "kvctl revert --undo=9,4,6-7,7";
@@ -178,6 +231,9 @@ async fn a_command_with_a_prefix_says_what_it_has_not_examined() -> Result<()> {
     shell.expect("kvctl revert www/ --undo=4", 0, "Nothing under the prefix www/ has changed")?;
     let output = shell.expect("kvctl revert web/ --undo=4 --yes", 0, "Only the prefix web/")?;
     shell.expect(printed::command(&output, "kvctl diff")?, 0, "- webmail")?;
+    let output = shell.expect("kvctl revert web/a --exact --undo=2,4", 0, "Only the given")?;
+    shell.expect(printed::command(&output, "kvctl diff")?, 0, "")?;
+    shell.expect("kvctl revert --undo 4 3 --strict", 8, "write --undo=4,3")?;
     let hint = printed::command(&deletions, "kvctl revert")?.replace("REVISION", "4") + " --yes";
     shell.expect(&hint, 0, "Already restored: 1 key.\nrestore webmail")?;
 
@@ -206,6 +262,7 @@ async fn no_argument_is_ignored_without_a_warning() -> Result<()> {
         ("apply config --prefix=a --prefix=b --yes", "Ignored: \"a\""),
         ("import config --encoding=text", "--encoding has no effect on a directory"),
         ("quota set app/ --keys=5 --keys=9", "Ignored: \"5\""),
+        ("quota delete app/ -w json", "--write-out has no effect"),
         ("profile add p --password=hush --password=hush2", "--password is repeated"),
         ("profile remove p --endpoints=a", "--endpoints has no effect"),
     ] {

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::future::poll_fn;
 use std::io;
-use std::os::unix::process::ExitStatusExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::ExitStatus;
 use std::task::Poll;
 
@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 
-use crate::failure::{self, Failure};
+use super::build_runtime;
+use crate::failure::{self, Failure, Outcome};
 
 /// The reason why a child process failed, worded as in Go's `os/exec`.
 #[derive(Debug)]
@@ -123,6 +124,32 @@ impl SignalListener {
         })
         .await
     }
+}
+
+/// Runs `handler` at the first SIGINT or SIGTERM. It has its own thread, so that it also runs while the
+/// command is blocked on its input.
+pub(crate) async fn on_termination(handler: impl AsyncFnOnce(Signal) + Send + 'static) -> Outcome {
+    let (sender, ready) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        build_runtime(1)?.block_on(async {
+            let mut listener = SignalListener(vec![listen_for_signal(Signal::TERM)?]);
+            listener.catch_unless_ignored(Signal::INT)?;
+            if sender.send(()).is_ok() {
+                handler(listener.next().await).await;
+            }
+            Outcome::Ok(())
+        })
+    });
+    ready.await.map_err(|_| Failure::error("cannot install signal handlers"))
+}
+
+/// Ends the process as if `signal` had not been caught. After a mere exit code, a shell would continue its
+/// script. Rust has no safe API to restore the default action, but `exec` restores it.
+pub(crate) fn die_of(signal: Signal) -> ! {
+    let script = format!("kill -{} $$", signal.as_raw());
+    // This returns only if there is no shell.
+    drop(std::process::Command::new("/bin/sh").args(["-c", &script]).env_clear().exec());
+    std::process::exit(128 + signal.as_raw())
 }
 
 /// Returns true if this process ignores `signal`. Rust has no safe API to check that, so this tests whether a

@@ -12,7 +12,10 @@ use kvd_base::go::quote::quote;
 
 use crate::args::environment::is_on_command_line;
 use crate::args::matches::parse_words;
-use crate::args::{CertsCommand, Command, FollowCommand, MemberCommand, ProfileCommand, help};
+use crate::args::{
+    CertsCommand, Command, FollowCommand, LimitCommand, MemberCommand, ProfileCommand,
+    QuotaCommand, help,
+};
 
 /// Besides the global flags, these may contain a password, so their values are not printed.
 const SECRET_FLAGS: [&str; 2] = ["dest-user", "from-backup"];
@@ -89,6 +92,9 @@ fn explain_no_effect(command: &Command, flag: &Arg) -> Option<&'static str> {
             | Command::Import(_)
             | Command::Edit(_)
             | Command::Mirror(_)
+            | Command::Quota(QuotaCommand::Delete(_))
+            | Command::Limit(LimitCommand::Delete(_))
+            | Command::Member(MemberCommand::Replace(_))
             | Command::Follow(
                 FollowCommand::TakeOver(_) | FollowCommand::GiveBack(_) | FollowCommand::Finish(_),
             ),

@@ -51,14 +51,13 @@ pub(crate) async fn copy(
     let job = CopyJob { from: &from, into: &into, revision, is_move, overwrite: args.overwrite };
     let batches = split_into_batches(&pairs);
     let mut unleased = Vec::new();
-    let mut receipt = Receipt::default();
-    let writing = job.run(client, &batches, &mut unleased, &mut receipt);
+    let words = if is_move { vec![from.clone(), into.clone()] } else { vec![into.clone()] };
+    let span = if is_folder(&from) { "" } else { " --exact" };
+    let receipt = Receipt::start(words.clone(), span, globals).await?;
+    let writing = job.run(client, &batches, &mut unleased, &receipt);
     let outcome = progress::with_spinner("writing the keys", writing).await;
     print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
-    receipt.has_leases |= !unleased.is_empty();
-    let words: &[&[u8]] = if is_move { &[&from, &into] } else { &[&into] };
-    let span = if is_folder(&from) { "" } else { " --exact" };
-    receipt.print(words, span, outcome.as_ref().err(), globals);
+    receipt.print(&words, span, outcome.as_ref().is_err_and(|failure| failure.is_write)).await;
     outcome?;
     let keys = counted(pairs.len() as u64, "key");
     let done = if is_move { "moved" } else { "copied" };
@@ -136,10 +135,11 @@ impl CopyJob<'_> {
         client: &Client,
         batches: &[&[KeyValue]],
         unleased: &mut Vec<Bytes>,
-        receipt: &mut Receipt,
+        receipt: &Receipt,
     ) -> Outcome {
         let is_single_batch = batches.len() == 1;
         for (number, batch) in batches.iter().enumerate() {
+            let _write = receipt.begin_write().await;
             let txn = self.build_copy_txn(batch, is_single_batch, number == 0);
             let response = client.txn(txn).await.map_err(|error| {
                 let failure = Failure::of_write(error);
@@ -160,7 +160,6 @@ impl CopyJob<'_> {
                 ))
             })?;
             for (pair, response) in batch.iter().zip(response.responses) {
-                receipt.has_leases |= pair.lease != 0;
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
                     unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
                 }
@@ -177,12 +176,14 @@ impl CopyJob<'_> {
                 let hint = "Use --overwrite to replace existing keys.\n";
                 return Err(Failure::error(message).with_details(hint));
             }
-            receipt.record(response.header);
+            let has_leases = !unleased.is_empty() || batch.iter().any(|pair| pair.lease != 0);
+            receipt.record(response.header, has_leases).await;
         }
         if !self.is_move || is_single_batch {
             return Ok(());
         }
         for (number, batch) in batches.iter().enumerate() {
+            let _write = receipt.begin_write().await;
             let response = client.txn(CopyJob::build_delete_txn(batch)).await.map_err(|error| {
                 Failure::of_write(error).append_details(&format!(
                     "The command stopped half-way: all keys were copied, and {} source keys were deleted. \
@@ -195,7 +196,7 @@ impl CopyJob<'_> {
                     source keys were not deleted";
                 return Err(Failure::error(message));
             }
-            receipt.record(response.header);
+            receipt.record(response.header, false).await;
         }
         Ok(())
     }

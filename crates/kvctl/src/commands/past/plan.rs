@@ -104,7 +104,7 @@ fn describe_values(change: &Change, viewer: &Viewer) -> String {
 
 fn describe_lease(change: &Change) -> String {
     match (lease_of(&change.before), lease_of(&change.after)) {
-        (0, 0) => String::new(),
+        (0, lease) if lease == 0 || change.before.is_none() => String::new(),
         (0, _) => ", without its lease".to_owned(),
         (lease, _) => format!(", with lease {lease:x}"),
     }

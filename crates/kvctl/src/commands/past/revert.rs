@@ -5,6 +5,8 @@
 //! By default, keys with a lease are skipped, because they belong to a running program such as a lock holder.
 //! Restoring such a key without its lease would make it permanent, and deleting it would release the lock.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use kvd_base::amounts::counted;
 use kvd_base::escape::shell_word;
@@ -93,13 +95,13 @@ async fn plan_and_revert(
                 failure::CONDITION_FAILED,
                 format!("nothing {what} {period}: check the cluster, the prefix and the revision"),
             )
-            .with_details(scope));
+            .with_details(unchanged + &scope));
         }
         write!(to.err, "{remarks}{unchanged}{scope}")?;
         return Ok(None);
     }
     let (superseded, undone) = take_later_changes(client, &mut difference, args, to).await?;
-    let plan = make_plan(client, difference.changes, args.with_leases).await?;
+    let plan = make_plan(client, difference.changes, args).await?;
     if let Some(revisions) = &args.undo
         && args.strict
         && !(superseded.is_empty() && plan.skipped.is_empty())
@@ -215,17 +217,14 @@ fn describe_scope(prefixes: &[Vec<u8>], globals: &Globals, args: &RevertArgs) ->
         [prefix] => format!("the prefix {} was", key_excerpt(prefix)),
         _ => "the given prefixes were".to_owned(),
     };
-    let command = match revisions.runs() {
-        [run] => format!(
-            "run `kvctl diff --from={} --to={} --keys-only{}{}`",
-            run.start() - 1,
-            run.end(),
-            args.backup.to_flags(),
-            globals.connection_flags
-        ),
-        _ => "run this command without its prefixes and without --yes".to_owned(),
-    };
-    format!("Only {scope} examined. To see all changes of {}, {command}.\n", revisions.describe())
+    format!(
+        "Only {scope} examined. To see all changes of {}, run `kvctl diff --from={} --to={} --keys-only{}{}`.\n",
+        revisions.describe(),
+        revisions.first() - 1,
+        revisions.last(),
+        args.backup.to_flags(),
+        globals.connection_flags
+    )
 }
 
 /// Returns the keys that an argument stands for. A tenant's permission need not cover a whole prefix.
@@ -377,22 +376,30 @@ async fn confirm_and_revert(
 async fn make_plan(
     client: &Client,
     changes: Vec<Change>,
-    with_leases: bool,
+    args: &RevertArgs,
 ) -> Result<Plan, Failure> {
     let mut plan = Plan::default();
     let mut leases = LeaseCache::default();
     leases.load(client, changes.iter().map(|change| lease_of(&change.before))).await?;
+    // A new key with the lease and the value of a restored key is the copy that a move has made.
+    let restored = changes.iter().filter(|it| it.after.is_none() && args.undo.is_some());
+    let moved: HashSet<_> = restored
+        .filter_map(|it| it.before.as_ref().filter(|kv| kv.lease != 0))
+        .map(|kv| (kv.lease, kv.value.clone()))
+        .collect();
     for change in changes {
+        let is_copy =
+            change.after.as_ref().is_some_and(|kv| moved.contains(&(kv.lease, kv.value.clone())));
         let old_lease = lease_of(&change.before);
         let current_lease = lease_of(&change.after);
         let reason = match (&change.before, current_lease) {
             _ if old_lease != 0 && leases.granted_ttl(old_lease).is_none() => {
                 Some("its lease has expired or was revoked")
             }
-            (None, _) if current_lease != 0 => {
+            (None, _) if current_lease != 0 && !(is_copy && args.with_leases) => {
                 Some("it is new, and will be deleted when its lease expires")
             }
-            _ if with_leases || (old_lease, current_lease) == (0, 0) => None,
+            _ if args.with_leases || (old_lease, current_lease) == (0, 0) => None,
             _ => Some("it has a lease; use --with-leases to restore it"),
         };
         match reason {

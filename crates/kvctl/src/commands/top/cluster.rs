@@ -112,16 +112,10 @@ impl ClusterOverview {
         }
         overview.calls = calls.into_iter().filter(|(_, rate)| *rate > 0.0).collect();
         overview.calls.sort_by(|(_, a), (_, b)| b.total_cmp(a));
-        overview.members.sort_by_key(|row| name_order(&row.name));
+        overview.members.sort_by(|a, b| a.name.cmp(&b.name));
         overview.load = now.load.clone();
         overview
     }
-}
-
-/// Sorts `m2` before `m10`.
-fn name_order(name: &str) -> (String, usize, String) {
-    let stem = name.trim_end_matches(|it: char| it.is_ascii_digit());
-    (stem.to_owned(), name.len(), name.to_owned())
 }
 
 /// Returns the most calls of `method` that `top` itself adds to a member's counter between two samples.

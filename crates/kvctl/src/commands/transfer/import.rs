@@ -8,10 +8,10 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::sync::Arc;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_base::amounts::{counted, size};
-use kvd_client::pb::ResponseHeader;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{Client, Compare, GetOptions, GetResponse, Op, PutOptions, Txn, WireError};
 use tokio::task::JoinSet;
@@ -34,7 +34,9 @@ const CONCURRENT_WRITES_MAX: usize = 64;
 /// The result of importing one key.
 enum WriteOutcome {
     /// The key did not exist and was written.
-    New(Record, Option<ResponseHeader>),
+    New(Record),
+    /// The key had a different value. The flag is true if it also had a lease.
+    Replaced(Record, bool),
     Same,
     /// The key exists with a different value, which was kept.
     Conflict(Record),
@@ -45,9 +47,7 @@ enum WriteOutcome {
 struct ImportCounts {
     /// True once a request that may write a key has been started.
     has_sent_keys: bool,
-    /// The keys that were written, and their revisions.
     written: Vec<Vec<u8>>,
-    receipt: Receipt,
     new: u64,
     same: u64,
     /// Pairs whose keys already exist with a different value.
@@ -65,11 +65,15 @@ struct ImportCounts {
 impl ImportCounts {
     fn add(&mut self, written: WriteOutcome) {
         match written {
-            WriteOutcome::New(pair, header) => {
+            WriteOutcome::New(pair) => {
                 self.new += 1;
                 self.unleased.extend(pair.has_dropped_lease.then(|| pair.key.clone()));
                 self.written.push(pair.key);
-                self.receipt.record(header);
+            }
+            WriteOutcome::Replaced(pair, had_lease) => {
+                let is_unleased = pair.has_dropped_lease || pair.lease == 0 && had_lease;
+                self.unleased.extend(is_unleased.then(|| pair.key.clone()));
+                self.written.push(pair.key);
             }
             WriteOutcome::Same => self.same += 1,
             WriteOutcome::Conflict(pair) => self.conflicts.push(pair),
@@ -84,13 +88,14 @@ pub(crate) async fn import(globals: &Globals, args: &ImportArgs, to: &mut Stream
     let session = Session::open(globals, to).await?;
     let client = &session.client;
     let mut tally = ImportCounts::default();
-    let outcome = write_keys(client, input, &mut tally, globals, args, to).await;
-    let keys = Vec::from_iter(tally.written.iter().map(Vec::as_slice));
     let prefix = args.prefix();
+    let receipt = Receipt::start(vec![prefix.clone()], "", globals).await?;
+    let outcome = write_keys(client, input, &mut tally, &receipt, globals, args, to).await;
+    let keys = Vec::from_iter(tally.written.iter().map(Vec::as_slice));
     // If the cluster does not answer, the common prefix suits every user who may read it.
     let scope = undo_scope(client, &prefix, &keys).await.ok().flatten();
     let (words, span) = scope.unwrap_or_else(|| (vec![common_prefix(&keys)], ""));
-    tally.receipt.print(&words, span, outcome.as_ref().err(), globals);
+    receipt.print(&words, span, outcome.as_ref().is_err_and(|failure| failure.is_write)).await;
     let replaced = outcome?;
     writeln!(to.err, "{} written, {replaced} replaced, {} already there", tally.new, tally.same)?;
     Ok(())
@@ -101,11 +106,12 @@ async fn write_keys(
     client: &Client,
     input: Input,
     tally: &mut ImportCounts,
+    receipt: &Arc<Receipt>,
     globals: &Globals,
     args: &ImportArgs,
     to: &mut Streams<'_>,
 ) -> Result<usize, Failure> {
-    if let Err(failure) = write_absent_keys(client, input, tally).await {
+    if let Err(failure) = write_absent_keys(client, input, tally, receipt).await {
         return Err(if tally.has_sent_keys { stopped_half_way(failure) } else { failure });
     }
     let conflicts = std::mem::take(&mut tally.conflicts);
@@ -136,11 +142,11 @@ async fn write_keys(
             return Err(Failure::error(message));
         }
     }
-    let unleased = overwrite(client, &conflicts, tally)
-        .await
-        .map_err(|error| stopped_half_way(error.into()))?;
-    print_key_summary(to, &unleased, "had a lease, and will no longer expire")?;
-    Ok(conflicts.len())
+    let replaced = conflicts.len();
+    tally.unleased.clear();
+    overwrite(client, conflicts, tally, receipt).await.map_err(stopped_half_way)?;
+    print_key_summary(to, &tally.unleased, "had a lease, and will no longer expire")?;
+    Ok(replaced)
 }
 
 fn stopped_half_way(failure: Failure) -> Failure {
@@ -201,7 +207,12 @@ fn open_input(words: &[OsString]) -> Result<Box<dyn BufRead>, Failure> {
 }
 
 /// Writes the pairs whose keys do not exist.
-async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut ImportCounts) -> Outcome {
+async fn write_absent_keys(
+    client: &Client,
+    mut input: Input,
+    tally: &mut ImportCounts,
+    receipt: &Arc<Receipt>,
+) -> Outcome {
     let mut leases = HashSet::new();
     let mut seen = HashSet::new();
     let mut running = InFlightWrites::new();
@@ -228,65 +239,71 @@ async fn write_absent_keys(client: &Client, mut input: Input, tally: &mut Import
             .try_collect::<()>()
             .await?;
         for pair in batch {
-            // Before writing a key a second time, wait for all requests, so that the writes stay in order.
-            let in_flight_max =
-                if seen.insert(pair.key.clone()) { CONCURRENT_WRITES_MAX - 1 } else { 0 };
-            wait_for_writes(&mut running, in_flight_max, tally).await?;
+            wait_for_turn(&mut running, &mut seen, &pair, tally).await?;
             tally.has_sent_keys = true;
-            running.spawn(write_if_absent(client.clone(), pair));
+            running.spawn(write_if_absent(client.clone(), pair, Arc::clone(receipt)));
             bar.inc(1);
         }
         wait_for_writes(&mut running, 0, tally).await?;
     }
 }
 
-/// Replaces existing keys, and returns those that lost their lease.
 async fn overwrite(
     client: &Client,
-    pairs: &[Record],
+    pairs: Vec<Record>,
     tally: &mut ImportCounts,
-) -> kvd_client::Result<Vec<Vec<u8>>> {
-    let mut unleased = Vec::new();
-    for batch in pairs.chunks(CONCURRENT_WRITES_MAX) {
-        // Writes to the same key must stay in order.
-        let keys: HashSet<_> = batch.iter().map(|pair| &pair.key).collect();
-        let concurrency = if keys.len() == batch.len() { batch.len() } else { 1 };
-        let mut responses = stream::iter(batch)
-            .map(|pair| {
-                client.put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease).prev_kv())
-            })
-            .buffered(concurrency)
-            .zip(stream::iter(batch));
-        while let Some((response, pair)) = responses.next().await {
-            let response = response?;
-            let had_lease = response.prev_kv.is_some_and(|kv| kv.lease != 0);
-            tally.written.push(pair.key.clone());
-            tally.receipt.record(response.header);
-            tally.receipt.has_leases |= had_lease || pair.lease != 0;
-            if pair.has_dropped_lease || pair.lease == 0 && had_lease {
-                unleased.push(pair.key.clone());
-            }
-        }
+    receipt: &Arc<Receipt>,
+) -> Outcome {
+    let mut seen = HashSet::new();
+    let mut running = InFlightWrites::new();
+    for pair in pairs {
+        wait_for_turn(&mut running, &mut seen, &pair, tally).await?;
+        running.spawn(replace(client.clone(), pair, Arc::clone(receipt)));
     }
-    Ok(unleased)
+    wait_for_writes(&mut running, 0, tally).await
 }
 
-/// Waits until at most `in_flight_max` requests are in flight.
+/// Waits until `pair` may be sent. The second write to a key waits for all requests, to stay in order.
+async fn wait_for_turn(
+    running: &mut InFlightWrites,
+    seen: &mut HashSet<Vec<u8>>,
+    pair: &Record,
+    tally: &mut ImportCounts,
+) -> Outcome {
+    let in_flight_max = if seen.insert(pair.key.clone()) { CONCURRENT_WRITES_MAX - 1 } else { 0 };
+    wait_for_writes(running, in_flight_max, tally).await
+}
+
+/// Waits until at most `in_flight_max` requests are in flight. After a failure, it waits for all of them,
+/// because the server may apply them, and the undo must include them.
 async fn wait_for_writes(
     running: &mut InFlightWrites,
     in_flight_max: usize,
     tally: &mut ImportCounts,
 ) -> Outcome {
-    while running.len() > in_flight_max {
-        if let Some(result) = running.join_next().await {
-            tally.add(
-                result.map_err(|error| {
-                    Failure::error(format!("a write was interrupted: {error}"))
-                })??,
-            );
-        }
+    let mut outcome = Ok(());
+    while (outcome.is_err() || running.len() > in_flight_max)
+        && let Some(result) = running.join_next().await
+    {
+        let written = result.unwrap_or_else(|error| {
+            Err(Failure::error(format!("a write was interrupted: {error}")))
+        });
+        outcome = outcome.and(written.map(|written| tally.add(written)));
     }
-    Ok(())
+    outcome
+}
+
+async fn replace(
+    client: Client,
+    pair: Record,
+    receipt: Arc<Receipt>,
+) -> Result<WriteOutcome, Failure> {
+    let _write = receipt.begin_write().await;
+    let options = PutOptions::new().lease(pair.lease).prev_kv();
+    let response = client.put(&pair.key, &pair.value, options).await?;
+    let had_lease = response.prev_kv.is_some_and(|kv| kv.lease != 0);
+    receipt.record(response.header, had_lease || pair.lease != 0).await;
+    Ok(WriteOutcome::Replaced(pair, had_lease))
 }
 
 /// Grants the record's lease with its original ID. If the record has no TTL, only checks that the lease
@@ -315,7 +332,12 @@ async fn ensure_lease_exists(client: &Client, pair: &Record) -> Outcome {
 }
 
 /// Writes a pair if its key does not exist.
-async fn write_if_absent(client: Client, pair: Record) -> Result<WriteOutcome, Failure> {
+async fn write_if_absent(
+    client: Client,
+    pair: Record,
+    receipt: Arc<Receipt>,
+) -> Result<WriteOutcome, Failure> {
+    let _write = receipt.begin_write().await;
     let put = Op::put(&pair.key, &pair.value, PutOptions::new().lease(pair.lease));
     let txn = Txn::new()
         .when([Compare::create_revision(&pair.key).equal(0)])
@@ -333,7 +355,8 @@ async fn write_if_absent(client: Client, pair: Record) -> Result<WriteOutcome, F
         response => response?,
     };
     if response.succeeded {
-        return Ok(WriteOutcome::New(pair, response.header));
+        receipt.record(response.header, false).await;
+        return Ok(WriteOutcome::New(pair));
     }
     let existing =
         match response.responses.into_iter().next().and_then(|response| response.response) {
