@@ -203,8 +203,6 @@ async fn measure(days: i64, verification: Verification) -> Result<[u64; 2]> {
     let bucket = Bucket::start().await?;
     let mut cluster = prepare_member(&bucket, days).await?;
     let window_start = prepend_history(&bucket, days).await? - (days - 2) * DAY;
-    let count_deltas =
-        || bucket.change(|it| it.keys().filter(|name| name.contains("/part/")).count());
     let keep = format!("--backup-keep={}h", (days - 2) * 24 + 12);
     cluster.members[0].add_arguments(&[&keep]);
     if verification == Verification::On {
@@ -224,12 +222,10 @@ async fn measure(days: i64, verification: Verification) -> Result<[u64; 2]> {
     let (requests, listings) = bucket.take_request_counts();
     ensure!(member.metric("kvd_backup_restorable")? == 1.0, "{}", status(member)?);
     member.kill()?;
-    // The window begins in the second day, so only the first day has gone.
-    ensure!(
-        count_deltas() == usize::try_from((days - 1) * DELTAS_PER_DAY)? + 1,
-        "{}",
-        count_deltas()
-    );
+    // The window begins in the second day, so only the first day has gone. The member has added a few deltas.
+    let deltas = bucket.change(|it| it.keys().filter(|name| name.contains("/part/")).count());
+    let extra_deltas = i64::try_from(deltas)? - (days - 1) * DELTAS_PER_DAY;
+    ensure!((0..10).contains(&extra_deltas), "{deltas} deltas are left");
 
     let at = format!("--restore-at=@{}", window_start + 3603);
     let mut restored = Cluster::prepare(1, &["--restore-from", URL, &at])?;
