@@ -242,6 +242,12 @@ growth: ## Grow each thing that a member keeps in memory
 		TEST_CPUS=$(or $(TEST_CPUS),64) \
 		$(CARGO) test --workspace --test faults -- --nocapture --ignored growth::nothing_that_grows
 
+# Thirteen months with moved clocks, and a backup with a year's deltas. Requires 5 GiB of memory.
+year: ## Run a cluster for a simulated year
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test faults
+	$(CARGO) test --workspace --test faults -- --nocapture --ignored --test-threads 1 \
+		backup::year:: backup::long_histories::
+
 # The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
 parity: ## Compare behaviour with etcd 3.7: ETCD=FOLDER/etcd
 	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \

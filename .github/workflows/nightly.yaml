@@ -56,6 +56,16 @@ jobs:
       # Creating cgroups requires root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" make growth
 
+  year:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - run: make year
+
   virtual-machine:
     runs-on: ubuntu-24.04
     # The guest runs Debian 12, so the programs must be built with its glibc. Building the guest requires mounts.

@@ -23,6 +23,7 @@ mod restores;
 mod room;
 mod servers;
 mod update;
+mod year;
 
 use std::path::Path;
 use std::process::{Command, Output};
