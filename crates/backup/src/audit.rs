@@ -12,7 +12,7 @@ use crate::legacy_keys::LegacyKeys;
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Planner, RestorableRange};
-use crate::retention::{Expired, Retention};
+use crate::retention::{Expired, Retention, find_base_backup};
 use crate::runs::batches;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
@@ -225,11 +225,15 @@ impl Auditor {
             }
         }
         let undecryptable_ids: HashSet<u64> = self.uncheckable_segment_ids(catalog).await?;
-        // Deltas without a key ID may change their key within a run, so skip it if either end needs another.
+        let base_index = find_base_backup(&self.planner(catalog, head), window_start)
+            .map_or(0, |base| base.segment.index);
         let is_checkable = |stored: &&Arc<StoredSegment>| {
-            let follows_other_key = undecryptable_ids.contains(&stored.segment.parent);
-            !(undecryptable_ids.contains(&stored.segment.id)
-                || stored.is_run() && follows_other_key)
+            let Segment { id, parent, index, .. } = stored.segment;
+            // Skip a run that a cleanup may be deleting, because its loss would cost a complete listing.
+            // Deltas without a key ID may change their key within a run, so check its parent's key too.
+            let is_skipped_run =
+                stored.is_run() && (index < base_index || undecryptable_ids.contains(&parent));
+            !is_skipped_run && !undecryptable_ids.contains(&id)
         };
         for batch in batches(&Vec::from_iter(planner.segments().filter(is_checkable).cloned())) {
             let mut segments = self.repository.unfold(&self.history, &batch).await?;

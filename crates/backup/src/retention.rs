@@ -90,7 +90,10 @@ fn is_older_than(stored: &StoredSegment, window_start: i64) -> bool {
 
 /// Returns the full backup that must be kept to restore the time `window_start`. It is the newest one before
 /// that time whose deltas reach as far as those of any older full backup. Returns `None` if there is none.
-fn find_base_backup(planner: &Planner, window_start: i64) -> Option<&Arc<StoredSegment>> {
+pub(crate) fn find_base_backup(
+    planner: &Planner,
+    window_start: i64,
+) -> Option<&Arc<StoredSegment>> {
     let mut base = None;
     let mut furthest_chain_ends = (0, 0);
     for (exact_chain, records_chain) in
