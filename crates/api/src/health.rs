@@ -38,6 +38,9 @@ pub const BACKUP_FAILURE_REMEDY: &str = "`kvctl backup status` shows the last fa
 /// The error text of a backup verification that ran out of memory. Callers look for this text to tell that
 /// failure from a problem with the backup storage.
 pub const VERIFICATION_OOM_MESSAGE: &str = "a backup verification does not fit into --memory-limit";
+/// Begins the reason why a member has not sent its status although it answers probes. The name of the member
+/// that asked follows.
+pub const ONLY_SMALL_ANSWERS: &str = "answers small requests, but not large ones, from ";
 /// The remedy for a store that is too large.
 pub const FULL_STORE_REMEDY: &str = "\
     `kvctl tree --by=size` shows what fills the store. Delete the keys that you do not \
@@ -75,6 +78,16 @@ impl Condition {
             Some(cause) => Condition::bad(name, cause, remedy),
             None => Condition::good(name),
         }
+    }
+
+    /// Returns true if the health check passed.
+    pub fn is_good(&self) -> bool {
+        self.state() == State::Good
+    }
+
+    /// Returns true if the health check failed.
+    pub fn is_bad(&self) -> bool {
+        self.state() == State::Bad
     }
 
     /// Returns the condition's JSON fields as names and values.

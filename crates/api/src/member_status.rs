@@ -36,6 +36,7 @@ impl PolledMember {
             kvd_version: answer.kvd_version,
             timing: answer.timing,
             unreached_ids: answer.unreached_ids,
+            observations: answer.observations,
         }
     }
 }

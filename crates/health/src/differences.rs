@@ -99,6 +99,14 @@ fn of_versions(
     })
 }
 
+/// Returns true if `member` follows a leader, and is not far behind any of `members`.
+pub(crate) fn has_caught_up(member: &MemberView, members: &[MemberView]) -> bool {
+    let statuses = members.iter().filter_map(MemberView::serving_status);
+    let newest = statuses.map(|it| it.raft_applied_index).max().unwrap_or(0);
+    let status = member.serving_status();
+    status.is_some_and(|it| it.leader != 0 && newest - it.raft_applied_index <= BEHIND_MAX)
+}
+
 /// Compares the logs. A member without a leader is behind for that reason, which has its own finding.
 fn of_logs(members: &[MemberView]) -> impl Iterator<Item = Finding> {
     let applied = members

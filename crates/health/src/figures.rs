@@ -4,6 +4,7 @@
 //! conditions, such as an etcd. A missing figure makes its condition unknown, never good.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use kvd_api::health::{
     Condition, DATA_MISMATCH_REMEDY, FULL_STORE_REMEDY, member_name, no_space_remedy,
@@ -11,6 +12,7 @@ use kvd_api::health::{
 };
 use kvd_api::pb::etcdserverpb::{AlarmMember, AlarmType, Member, StatusResponse};
 use kvd_base::amounts::{counted, size};
+use kvd_base::escape::shell_word;
 
 /// Number of revisions by which a slow watcher lags. The metric counts watchers by powers of ten.
 pub const WATCH_LAG: i64 = 10_000;
@@ -18,14 +20,10 @@ pub const WATCH_LAG: i64 = 10_000;
 const FULL: f64 = 0.8;
 /// Share of a store's file above which unused space is worth freeing, and the smallest such file.
 const UNUSED: (f64, i64) = (0.5, 256 << 20);
-/// The 99th percentile of a sync, in seconds, above which a disk is too slow for the default timeouts.
-const SYNC_MAX: f64 = 0.064;
-/// The same for a message to another member and its response.
-const ROUND_TRIP_MAX: f64 = 0.256;
-/// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
-pub const VALUES_MIN: f64 = 1000.0;
 /// Seconds before the expiry of a certificate at which it should be renewed.
 const RENEWAL: i64 = 14 * 24 * 3600;
+const REPLACE_CERTIFICATE: &str =
+    "Replace the certificate file. The member reloads it without a restart.";
 
 /// The measurements by which a member is judged.
 pub struct Figures<'a> {
@@ -41,12 +39,10 @@ pub struct Figures<'a> {
     pub lagging_watchers: Option<u64>,
     /// The address of the slowest client that a compaction waits for.
     pub slow_reader: Option<String>,
-    /// The histogram of syncs: upper bounds in seconds, each with the number of values up to it.
-    pub syncs: Vec<(f64, f64)>,
-    /// The same for round trips to the other members.
-    pub round_trips: Vec<(f64, f64)>,
     /// The kind of port of each certificate, and the seconds until it expires.
     pub certificates: Vec<(String, i64)>,
+    /// The kind of port and the folder of each certificate that the member has generated itself.
+    pub generated_certificates: &'a [(&'a str, PathBuf)],
 }
 
 impl Figures<'_> {
@@ -63,9 +59,7 @@ impl Figures<'_> {
             self.watchers(),
             self.quota(),
             self.fragmentation(),
-            self.disk_latency(),
         ];
-        conditions.extend((self.members.len() > 1).then(|| self.network_latency()));
         let mut earliest: BTreeMap<&str, i64> = BTreeMap::new();
         for (port, left) in &self.certificates {
             let least = earliest.entry(port).or_insert(*left);
@@ -126,41 +120,6 @@ impl Figures<'_> {
         Condition::from_problem("fragmentation", cause, remedy)
     }
 
-    fn disk_latency(&self) -> Condition {
-        let Some(took) = percentile(&self.syncs) else {
-            return Condition::unknown(
-                "disk_latency",
-                format!("fewer than {VALUES_MIN} syncs were measured"),
-            );
-        };
-        let name = self.name;
-        let ms = took * 1000.0;
-        Condition::from_problem(
-            "disk_latency",
-            (took > SYNC_MAX).then(|| {
-                format!("the disk of {name} is slow: p99 sync latency is {ms:.0} ms or more")
-            }),
-            "Use a faster disk, or give the member a dedicated disk.",
-        )
-    }
-
-    fn network_latency(&self) -> Condition {
-        let Some(took) = percentile(&self.round_trips) else {
-            let cause = format!("fewer than {VALUES_MIN} round trips were measured");
-            return Condition::unknown("network_latency", cause);
-        };
-        let name = self.name;
-        let ms = took * 1000.0;
-        Condition::from_problem(
-            "network_latency",
-            (took > ROUND_TRIP_MAX).then(|| {
-                format!("the network of {name} is slow: p99 round-trip time is {ms:.0} ms or more")
-            }),
-            "Set --heartbeat-interval to the round-trip time, and --election-timeout to ten times \
-             that value.",
-        )
-    }
-
     fn certificate(&self, port: &str, seconds_left: i64) -> Condition {
         let when = match (seconds_left, seconds_left.unsigned_abs() / 3600) {
             (..=0, _) => "has expired".to_owned(),
@@ -168,19 +127,25 @@ impl Figures<'_> {
             (_, hours) => format!("expires in {}", counted(hours / 24, "day")),
         };
         let cause = format!("a certificate on the {port} port of {} {when}", self.name);
-        let mut remedy =
-            "Replace the certificate file. The member reloads it without a restart.".to_owned();
-        if port == "peer" && seconds_left <= 0 {
-            remedy.push_str(
-                " Do not restart any member until all certificates are renewed: established peer \
-                 connections keep working, but new ones are refused.",
-            );
-        }
-        Condition::from_problem(
-            &format!("{port}_certificates"),
-            (seconds_left < RENEWAL).then_some(cause),
-            remedy,
-        )
+        let name = format!("{port}_certificates");
+        let generated = self.generated_certificates.iter().find(|(it, _)| *it == port);
+        let remedy = match generated {
+            Some(_) if port == "peer" => {
+                return Condition::good_with_note(&name, "generated, and not verified by peers");
+            }
+            Some((_, folder)) => format!(
+                "kvd generated this certificate for --auto-tls. To renew it, delete the folder {}, and \
+                 restart the member. Do that on one member at a time. Clients that trust the old \
+                 certificate then need the new cert.pem from that folder.",
+                shell_word(folder.as_os_str().as_encoded_bytes())
+            ),
+            None if port == "peer" && seconds_left <= 0 => format!(
+                "{REPLACE_CERTIFICATE} Do not restart any member until all certificates are renewed: \
+                 established peer connections keep working, but new ones are refused."
+            ),
+            None => REPLACE_CERTIFICATE.to_owned(),
+        };
+        Condition::from_problem(&name, (seconds_left < RENEWAL).then_some(cause), remedy)
     }
 
     /// Returns one bad condition for each alarm, or else a single condition.
@@ -264,14 +229,6 @@ pub fn fence(alarms: &[AlarmMember], members: &[Member]) -> Option<Condition> {
     ))
 }
 
-/// Returns a bound that 1 of 100 values of a histogram exceed, or `None` for fewer than [`VALUES_MIN`]
-/// values.
-fn percentile(buckets: &[(f64, f64)]) -> Option<f64> {
-    let all = buckets.iter().map(|(_, count)| *count).fold(0.0, f64::max);
-    let below = buckets.iter().filter(|(_, count)| *count < 0.99 * all);
-    (all >= VALUES_MIN).then(|| below.map(|(bound, _)| *bound).fold(0.0, f64::max))
-}
-
 #[cfg(test)]
 mod tests {
     use kvd_api::health::State;
@@ -288,9 +245,8 @@ mod tests {
             alarms: None,
             lagging_watchers: None,
             slow_reader: None,
-            syncs: Vec::new(),
-            round_trips: Vec::new(),
             certificates: Vec::new(),
+            generated_certificates: &[],
         };
         change(&mut figures);
         let mut conditions = figures.conditions().into_iter();
@@ -299,18 +255,9 @@ mod tests {
 
     #[test]
     fn a_missing_figure_makes_its_condition_unknown() {
-        for name in ["watchers", "quota", "disk_latency", "alarms"] {
+        for name in ["watchers", "quota", "alarms"] {
             assert_eq!(judge(name, |_| {}).state(), State::Unknown, "{name}");
         }
-    }
-
-    #[test]
-    fn a_disk_is_judged_by_the_percentile_of_enough_syncs() {
-        let with = |syncs: &[(f64, f64)]| judge("disk_latency", |it| it.syncs = syncs.to_vec());
-        let slow = with(&[(0.1, 500.0), (0.2, 980.0), (0.4, 1000.0), (f64::INFINITY, 1000.0)]);
-        assert_eq!(slow.cause, "the disk of m0 is slow: p99 sync latency is 200 ms or more");
-        assert_eq!(with(&[(0.01, 995.0), (f64::INFINITY, 1000.0)]).state(), State::Good);
-        assert_eq!(with(&[(0.1, 0.0), (f64::INFINITY, 999.0)]).state(), State::Unknown);
     }
 
     #[test]

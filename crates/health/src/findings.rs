@@ -6,7 +6,9 @@ use kvd_api::alarm::ReportedAlarm;
 use kvd_api::health::{Condition, State};
 use kvd_api::pb::etcdserverpb::AlarmType;
 
-use crate::{ClusterView, differences, flood, links, peer_tls, quorum, quotas};
+use crate::{
+    ClusterView, differences, flood, links, oversights, peer_tls, quorum, quotas, stability,
+};
 
 /// Time that a member has to check its backup.
 pub const BACKUP_WAIT: Duration = Duration::from_secs(12);
@@ -14,16 +16,19 @@ pub const BACKUP_WAIT: Duration = Duration::from_secs(12);
 const RECONNECTION: Duration = Duration::from_secs(2);
 const LET_IT_CATCH_UP: &str = "Start any stopped members, and check that they can reach each other. The \
     member then recovers its entries from the leader.";
+/// Number of reports about bad links that findings quote.
+const LINKS_SHOWN: usize = 4;
 const RESTORABLE: &str = "backup_restorable";
 /// The conditions that a failing destination of the backup makes bad, one after the other.
 const DESTINATION: [&str; 3] = [RESTORABLE, "backup_age", "backup_full"];
 
 /// A problem and its remedy.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, serde::Deserialize)]
 pub struct Finding {
     /// Says what is wrong.
     pub problem: String,
     /// Says what to do, with commands that can be run as they are. It is complete without the manual.
+    /// A long remedy has one step on each line.
     pub remedy: String,
     /// The section of the manual, if there is one.
     pub runbook: Option<String>,
@@ -64,7 +69,7 @@ pub fn judge(view: &ClusterView) -> Judgement {
     {
         outage.add_symptom(&links.problem);
     }
-    let conditions = bad_conditions(view);
+    let conditions = bad_conditions(view, &mut judgement.notes);
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) =
         conditions.iter().partition(|it| it.name == "alarms");
     let tls_failures = extract_tls_failures(&mut others, outage.as_mut());
@@ -86,15 +91,21 @@ pub fn judge(view: &ClusterView) -> Judgement {
     }
     // An alarm stands for the conditions that its remedy ends.
     others.retain(|it| alarms.iter().all(|alarm| alarm.remedy != it.remedy));
+    let slow_links = extract_slow_links(&mut others, view);
     let findings = &mut judgement.findings;
     findings.extend(outage);
     findings.extend(alarms);
     findings.extend(tls_failures);
     findings.extend(quorum::of_members(view));
     findings.extend(broken_links);
+    findings.extend(links::dropping_large_packets(view));
+    findings.extend(slow_links);
     findings.extend(merge(&others));
+    findings.extend(oversights::forgotten_learner(view));
     findings.extend(differences::of_members(&view.members));
     findings.extend(view.quotas.iter().filter_map(quotas::of_quota));
+    judgement.notes.extend(view.members.iter().filter_map(oversights::local_client_url));
+    judgement.notes.extend(oversights::future_revisions(view));
     flood::of_load(&view.load, &view.rate_limits, &mut judgement);
     if judgement.findings.is_empty()
         && let Some(finding) = find_unchecked_backup(view)
@@ -123,12 +134,43 @@ fn extract_tls_failures(
     merge(&failures)
 }
 
-/// Returns the bad conditions of all members. A member in doubt cannot see whether the cluster is serving, so
-/// its advice to restore or force a cluster is replaced while another member is known to be alive, or while
-/// the settings explain why none can be reached.
-fn bad_conditions(view: &ClusterView) -> Vec<Condition> {
-    let all = view.members.iter().flat_map(|it| it.conditions());
-    let mut conditions = Vec::from_iter(all.filter(|it| it.state() == State::Bad).cloned());
+/// Turns the conditions about links into findings that begin with the member that the links share.
+fn extract_slow_links(conditions: &mut Vec<&Condition>, view: &ClusterView) -> Vec<Finding> {
+    let links =
+        conditions.extract_if(.., |it| [links::LATENCY, links::CONTACT].contains(&&*it.name));
+    let links = Vec::from_iter(links);
+    let mut findings = merge(&links[..links.len().min(LINKS_SHOWN)]);
+    if let Some(finding) = findings.last_mut().filter(|_| links.len() > LINKS_SHOWN) {
+        let more = links.len() - LINKS_SHOWN;
+        finding.add_symptom(&format!("`kvctl doctor --all` shows {more} more such reports"));
+    }
+    if let Some((finding, member)) = findings.first_mut().zip(links::shared_member(view)) {
+        finding.problem = format!(
+            "the network of {member} is at fault, since all bad links involve it: {}",
+            finding.problem
+        );
+    }
+    findings
+}
+
+/// Returns the bad conditions of all members.
+///
+/// Older versions of kvd mistake a peer's slow disk for a slow network, so their verdict only goes to `notes`.
+/// A member in doubt cannot see whether the cluster is serving, so its advice to restore or force a cluster is
+/// replaced while another member is known to be alive, or while the settings explain why none can be reached.
+fn bad_conditions(view: &ClusterView, notes: &mut Vec<String>) -> Vec<Condition> {
+    let mut conditions = stability::of_cluster(view);
+    for condition in view.members.iter().flat_map(|it| it.conditions()).filter(|it| it.is_bad()) {
+        if condition.remedy == links::RELEASED_LATENCY_REMEDY {
+            notes.push(format!(
+                "unconfirmed, because this version of kvd cannot tell a slow link from a peer's slow \
+                 disk: {}",
+                condition.cause
+            ));
+        } else {
+            conditions.push(condition.clone());
+        }
+    }
     if view.has_quorum
         || view.reports_leader()
         || !view.refusals().is_empty()
@@ -199,6 +241,7 @@ fn merge(conditions: &[&Condition]) -> Vec<Finding> {
 
 fn have_one_cause(a: &Condition, b: &Condition) -> bool {
     a.name == b.name && (a.remedy == b.remedy || a.cause == b.cause)
+        || a.remedy == links::UNRELIABLE_REMEDY && a.remedy == b.remedy
         || DESTINATION.contains(&&*a.name) && DESTINATION.contains(&&*b.name)
 }
 

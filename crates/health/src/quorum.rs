@@ -3,17 +3,23 @@
 //! A change of the members needs a quorum, so it is advised only after a majority has confirmed a read.
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
 //! others for a majority, none of them has a leader, and no peer refuses them.
+//!
+//! A member that fails a read proves no outage, because it may be the only one that is cut off. So the finding
+//! first says what is known about the others.
 
 use kvd_api::error::NotServingReason;
 use kvd_api::health::{QUORUM_LOSS_REMEDY, member_replace_command, replacement_advice};
 use kvd_api::pb::etcdserverpb::Member;
-use kvd_base::escape::shell_word;
+use kvd_base::escape::{self, shell_word};
 
 use crate::refusals::{refused_member, refusing_member};
 use crate::{ClusterView, Finding, MemberView, Presence, peer_tls};
 
 /// The runbook of [`ClusterView::recovery`].
 pub const RECOVERY_RUNBOOK: &str = "docs/runbooks.md#two-of-three-members-are-lost";
+/// The first step if the members that answer are a minority, and cannot see the others.
+pub const ASK_ANOTHER_MEMBER: &str = "Run `kvctl doctor` on one of the other members first. If it has a \
+    leader, the cluster is serving: repair the network, and skip the remaining steps.";
 /// The remedy for a member that repairs its store.
 const LET_IT_REPAIR: &str = "The member automatically copies the store from a healthy member. Start \
     the other members, and check that it can reach their peer URLs. Follow the progress in its log, \
@@ -28,21 +34,72 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
         return Some(finding);
     }
     let voters = Voters::of(view);
+    let mut finding = find_cut_off(view, &voters).unwrap_or_else(|| without_leader(view, &voters));
+    for viewed in view.members.iter().filter(|it| is_part_of_outage(view, it)) {
+        finding.problem.extend(absence(viewed, &[], false).map(|it| format!("; {}", it.problem)));
+    }
+    Some(finding)
+}
+
+/// Returns the finding of a failed read, or `None` unless some member has a leader.
+fn find_cut_off(view: &ClusterView, voters: &Voters) -> Option<Finding> {
+    let answering = view.members.iter().filter_map(|it| Some((it.name(), it.presence.status()?)));
+    let names = |has_leader: bool| {
+        let members = answering.clone().filter(|(_, status)| (status.leader != 0) == has_leader);
+        Vec::from_iter(members.map(|(name, _)| name)).join(", ")
+    };
+    let (with_leader, leaderless) = (names(true), names(false));
+    if with_leader.is_empty() {
+        return None;
+    }
+    let verb = if leaderless.contains(", ") { "are" } else { "is" };
+    let problem = if leaderless.is_empty() {
+        format!(
+            "the queried member has not confirmed a read, but the cluster may be serving: {}, and \
+             all that answer have a leader",
+            voters.describe()
+        )
+    } else {
+        format!(
+            "{leaderless} {verb} cut off from the leader, but the cluster may be serving through {with_leader}"
+        )
+    };
+    let remedy =
+        "Run `kvctl doctor` on another member to confirm that. Check the network between the \
+        members' peer URLs, and their logs. Do not restart the members that are serving."
+            .to_owned();
+    Some(Finding { problem, remedy, runbook: Some("docs/runbooks.md#leader".to_owned()) })
+}
+
+/// Returns the finding of a cluster in which no member that answers has a leader.
+fn without_leader(view: &ClusterView, voters: &Voters) -> Finding {
     let answering = voters.describe();
     let quorum = voters.quorum();
     let mut problem = format!("{answering}, but {quorum} are needed: nothing can be written");
     let mut runbook = "docs/runbooks.md#etcdinsufficientmembers";
-    let mut remedy = if voters.running < quorum && voters.running + voters.repairing >= quorum {
+    let mut steps = Vec::new();
+    let absent = view.members.iter().filter(|it| is_part_of_outage(view, it));
+    if absent.clone().filter(|it| it.votes()).count() >= quorum {
+        let running = view.members.iter().filter(|it| it.presence.is_running());
+        let names = Vec::from_iter(running.map(MemberView::name)).join(", ");
+        problem = format!(
+            "{names} cannot tell whether the other members are down, or serving behind a network \
+             partition; {problem} here"
+        );
+        steps.push(ASK_ANOTHER_MEMBER.to_owned());
+    }
+    let peer_urls = Vec::from_iter(absent.flat_map(|it| it.member.peer_ur_ls.clone())).join(", ");
+    if !peer_urls.is_empty() {
+        steps.push(format!(
+            "Check the logs of the missing members, and the network to {peer_urls}."
+        ));
+    }
+    steps.push(if voters.running < quorum && voters.running + voters.repairing >= quorum {
         "Writes resume when the repair finishes, or when you start the missing members.".to_owned()
     } else if voters.running >= quorum || !voters.is_certain {
         problem = format!("{answering}, but no majority has confirmed a read: writes may fail");
         "An election may be in progress, so try again. If the problem persists, check that the \
          members are running and can reach each other's peer URLs."
-            .to_owned()
-    } else if view.reports_leader() {
-        problem = format!("{answering}, but one of them has a leader: the cluster may be serving");
-        "Find a member that has a leader with `kvctl endpoint status --cluster`. Then run this command \
-         again with that member in --endpoints."
             .to_owned()
     } else if let Some(recovery) = &view.recovery {
         runbook = RECOVERY_RUNBOOK;
@@ -52,19 +109,8 @@ pub(crate) fn outage(view: &ClusterView) -> Option<Finding> {
             "{QUORUM_LOSS_REMEDY} If their disks are permanently lost, `kvctl doctor` shows the \
             recovery steps."
         )
-    };
-    let mut peer_urls = Vec::new();
-    for viewed in view.members.iter().filter(|it| is_part_of_outage(view, it)) {
-        problem.extend(absence(viewed, &[], false).map(|it| format!("; {}", it.problem)));
-        peer_urls.extend_from_slice(&viewed.member.peer_ur_ls);
-    }
-    if !peer_urls.is_empty() {
-        remedy = format!(
-            "Check the logs of these members, and the network to {}. {remedy}",
-            peer_urls.join(", ")
-        );
-    }
-    Some(Finding { problem, remedy, runbook: Some(runbook.to_owned()) })
+    });
+    Finding { problem, remedy: steps.join("\n"), runbook: Some(runbook.to_owned()) }
 }
 
 /// Returns the finding of an outage in which peers refuse the members that answer.
@@ -227,11 +273,19 @@ fn absence(viewed: &MemberView, members: &[Member], has_quorum: bool) -> Option<
             repair_remedy(*refusal).to_owned(),
             String::new(),
         ),
-        Presence::Down(reason) => (
-            format!("member {name} at {urls} does not answer: {reason}"),
+        Presence::Down(reason) if !viewed.inspection.metrics.is_empty() => (
             format!(
-                "Start it again. If it is already running, check the network to {peer_urls}. If \
-                it exits, its log says why."
+                "member {name} is running, but is cut off from its peers: {}",
+                escape::line(reason)
+            ),
+            format!("Check the network to {peer_urls}, and the member's log."),
+            String::new(),
+        ),
+        Presence::Down(reason) => (
+            format!("member {name} at {urls} does not answer: {}", escape::line(reason)),
+            format!(
+                "Start it again. If it is already running, check the network to {peer_urls}, and \
+                that its process is not paused. If it exits, its log says why."
             ),
             format!(" If its disk is lost, replace it: {}.", replacement_advice(member)),
         ),
@@ -340,8 +394,24 @@ mod tests {
     #[test]
     fn a_quorum_loss_is_one_finding_that_names_the_missing_members() {
         let text = advice("add", false);
-        assert_eq!(text.lines().count(), 1, "{text}");
-        assert!(text.contains("member m1") && text.contains("member m2"), "{text}");
+        let (problem, remedy) = text.split_once("Run `kvctl doctor`").expect("a first step");
+        assert!(problem.starts_with("m0 cannot tell whether"), "{text}");
+        assert!(problem.contains("member m1") && problem.contains("member m2"), "{text}");
+        assert!(!remedy.contains("member m1") && remedy.contains("--force-new-cluster"), "{text}");
+    }
+
+    #[test]
+    fn no_outage_is_claimed_while_a_member_has_a_leader() {
+        for (members, start) in [
+            ("LLa", "m2 is cut off from the leader"),
+            ("LdLaa", "m3, m4 are cut off from the leader"),
+            ("LLL", "the queried member has not confirmed a read, but the cluster may be serving"),
+            ("aaa", "3 of 3 voting members reachable, but no majority has confirmed"),
+            ("ad", "1 of 2 voting members reachable, but 2 are needed"),
+        ] {
+            let text = advice(members, false);
+            assert!(text.starts_with(start), "{members}: {text}");
+        }
     }
 
     #[test]

@@ -4,10 +4,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use kvd_api::error::NotServingReason;
-use kvd_api::health::{Condition, member_name};
+use kvd_api::health::{Condition, ONLY_SMALL_ANSWERS, member_name};
 use kvd_api::member_status::PolledMember;
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
-use kvd_api::pb::kvdpb::{Inspection, QuotaUsage, RateLimit};
+use kvd_api::pb::kvdpb::{Inspection, Observations, QuotaUsage, RateLimit};
 use kvd_api::refusal::PeerRefusal;
 
 use crate::Load;
@@ -83,6 +83,9 @@ impl Presence {
         if let Some(refusal) = PeerRefusal::from_message(&reason) {
             return Presence::Rejects(refusal);
         }
+        if reason.starts_with(ONLY_SMALL_ANSWERS) {
+            return Presence::Connected;
+        }
         match NotServingReason::from_message(&reason) {
             Some(refusal) => Presence::Refuses(refusal, reason),
             None => otherwise(reason),
@@ -132,6 +135,11 @@ impl MemberView {
     /// Returns its conditions, if it has a [`MemberView::serving_status`].
     pub fn conditions(&self) -> &[Condition] {
         self.serving_status().map_or(&[], |_| &self.inspection.conditions)
+    }
+
+    /// Returns its recent observations, or `None` if it or the member that passed them on is too old.
+    pub(crate) fn observations(&self) -> Option<&Observations> {
+        self.inspection.observations.as_ref()
     }
 
     /// Makes a member that answers.

@@ -138,6 +138,17 @@ impl Failure {
         self.append_details(why)
     }
 
+    /// If no endpoint answered at all, adds that `doctor` may find the cause from another member.
+    pub(crate) fn advise_another_member(mut self) -> Self {
+        if let Some(details) = self.details.strip_suffix(UNREACHABLE_ADVICE) {
+            self.details = format!(
+                "{details}If a member runs there, it may be paused or have no file descriptors left: \
+                 run `kvctl doctor` on another member to find out.\n{UNREACHABLE_ADVICE}"
+            );
+        }
+        self
+    }
+
     /// Creates a failure with the message `action: error`, where `action` describes the failed action.
     pub(crate) fn with_context(action: &str, error: &Error) -> Self {
         let mut failure = Self::error(format!("{action}: {}", etcdctl_error_text(error)))

@@ -15,3 +15,4 @@ mod notify;
 pub mod run;
 pub mod signals;
 pub mod version;
+mod vitals;

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::FutureExt;
+use kvd_base::tasks;
 use kvd_base::urls::texts;
 use kvd_gateway::V2;
 use kvd_member::admission::refusal::Overload;
@@ -35,7 +36,7 @@ use crate::calls::{self, ThroughGateway};
 use crate::member::ServedMember;
 use crate::notify::{Activity, Notifier};
 use crate::signals::Signals;
-use crate::{drain, logging};
+use crate::{drain, logging, vitals};
 
 /// Silence after which a peer is pinged, and the time for its response. On a slow network the response
 /// waits behind megabytes of a snapshot.
@@ -68,6 +69,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
     }
     let plan = start::plan_resources(settings)?;
     let connections = limits::client_connection_permits(&plan);
+    let connections_max = connections.available_permits();
     let listeners = Listeners::bind(settings)?;
     let _directory_lock = lock::acquire(&settings.member.data_dir)?;
     let monitoring = &settings.monitoring;
@@ -91,6 +93,7 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
             workers,
             peer_workers,
             connections,
+            connections_max,
             metrics,
             security,
             startup_gate: Arc::new(StartupGate::new(settings.root_password.clone())),
@@ -99,6 +102,9 @@ pub fn run(settings: &Settings) -> anyhow::Result<Exit> {
         }
         .member(listeners),
     );
+    if outcome.is_ok() {
+        vitals::record_stop(&settings.member.data_dir);
+    }
     match outcome {
         // A signal that arrives during a wait would be lost.
         Ok(Exit::Restart) => runtime.shutdown_background(),
@@ -112,6 +118,7 @@ struct Run<'a> {
     workers: Workers,
     peer_workers: Workers,
     connections: limits::ConnectionPermits,
+    connections_max: usize,
     metrics: Arc<Metrics>,
     security: Security,
     startup_gate: Arc<StartupGate>,
@@ -150,7 +157,7 @@ impl Run<'_> {
             signal = signals.next() => return stopped_early(signal),
         };
         forced::record(&server.member().config)?;
-        self.security.report_to(server.member());
+        self.start_reporting(&server);
         server.member().requests.window.is_cpu_busy.get_or_init(|| self.workers.busy_flag());
         let client_listeners = self.client_listeners(&listeners);
         let peers = self.serve_peers(&server, listeners.peer)?;
@@ -195,6 +202,15 @@ impl Run<'_> {
             Some(_) => Shutdown::Minimal,
         };
         outcome(ending, stop(server, clients, peers, shutdown, signals).await)
+    }
+
+    /// Adds what only the process knows to the member's health conditions.
+    fn start_reporting(&self, server: &Server) {
+        self.security.report_to(server.member());
+        let crashes = vitals::record_start(&self.settings.member.data_dir);
+        self.metrics.recent.lock().crashes = crashes;
+        let metrics = Arc::clone(&self.metrics);
+        tasks::spawn(vitals::sample(metrics, Arc::clone(&self.connections), self.connections_max));
     }
 
     fn announce_ready(&self, client_listeners: &[ListenerAnnouncement]) {

@@ -112,6 +112,11 @@ impl Store {
         self.parts().times_from(0)
     }
 
+    /// Returns the last of [`Self::revision_times`], without reading the others.
+    pub fn newest_revision_time(&self) -> Option<i64> {
+        self.parts().ledger.read(|tables| entry_for(tables, i64::MAX)).map(|(_, seconds)| seconds)
+    }
+
     /// Like [`Self::revision_times`] for the revisions after `revision`, but includes the more precise times
     /// that are kept in memory until the backup has uploaded them.
     pub fn times_after(&self, revision: i64) -> impl Iterator<Item = (i64, i64)> + Clone + use<> {

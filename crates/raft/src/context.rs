@@ -25,6 +25,7 @@ use crate::proposal::apply::{Applier, Progress};
 use crate::proposal::verdicts::Verdicts;
 use crate::read::rounds::Rounds;
 use crate::status::Status;
+use crate::transport::client::link::Lag;
 use crate::transport::client::{Peer, Peers};
 use crate::transport::contact::Contact;
 use crate::transport::fork::Leftovers;
@@ -62,6 +63,8 @@ pub(crate) struct NodeContext {
     /// task resolves them.
     pub(crate) verdicts: Arc<Verdicts>,
     pub(crate) peers: Arc<Peers>,
+    /// Updated by the prober.
+    pub(crate) lag: Lag,
     /// When the leader's last message arrived. Updated by the peer service.
     pub(crate) contact: Arc<Contact>,
     /// The term in which this member leads without any acknowledgement from a quorum, and since when.

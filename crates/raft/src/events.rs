@@ -12,8 +12,14 @@ pub trait Events: kvd_wal::Events {
     fn peer_sent(&self, _to: MemberId, _bytes: u64) {}
     /// An append request or heartbeat arrived from a peer.
     fn peer_received(&self, _from: MemberId, _bytes: u64) {}
-    /// A peer responded to an append, a heartbeat or a probe.
+    /// A peer responded to a probe.
     fn peer_round_trip(&self, _to: MemberId, _took: Duration) {}
+    /// A peer responded to a probe, and neither process lagged enough to explain the round trip.
+    fn link_measured(&self, _to: MemberId, _took: Duration) {}
+    /// A peer responds again after a silence during which both processes kept running.
+    fn contact_regained(&self, _to: MemberId) {}
+    /// This member did not run for so long that its peers may have given up on it.
+    fn paused(&self, _length: Duration) {}
     /// A peer could not be reached, or a message to it failed.
     fn peer_failed(&self, _to: MemberId) {}
     /// A probe of a peer has finished. `refusal` is set if the peer refused this member.

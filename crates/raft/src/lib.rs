@@ -104,5 +104,5 @@ pub use transport::identity::SENDER_HEADER;
 pub use transport::peer_service::PeerService;
 pub use transport::sender_check::SenderCheck;
 pub use transport::{
-    Connection, Dialer, Dialing, Hints, PeerHandle, PlainDialer, lookup, was_not_sent,
+    Connection, Dialer, Dialing, Hints, PeerHandle, PlainDialer, has_stalled, lookup, was_not_sent,
 };

@@ -134,6 +134,7 @@ impl Node {
             progress,
             verdicts,
             peers,
+            lag: Default::default(),
             contact: Arc::new(Contact::new()),
             unconfirmed_since: None.into(),
             received_percent: None.into(),
@@ -328,6 +329,11 @@ impl Node {
     /// Returns the time since a peer last responded, or `None` if it never has.
     pub fn silence(&self, id: MemberId) -> Option<std::time::Duration> {
         self.parts.context.peers.silence(id)
+    }
+
+    /// Returns the longest round trip that this member's timers tolerate.
+    pub fn round_trip_max(&self) -> std::time::Duration {
+        self.parts.context.limits.round_trip_max()
     }
 
     /// Returns the progress of the snapshot that is being received, or `None` if there is no transfer.

@@ -40,7 +40,7 @@ pub(crate) mod round_trip;
 pub(crate) mod sender_check;
 pub(crate) mod transfers;
 
-pub use channel::was_not_sent;
+pub use channel::{has_stalled, was_not_sent};
 pub use handle::PeerHandle;
 pub use hints::Hints;
 pub use resolve::{Connection, Dialer, Dialing, PlainDialer};

@@ -26,7 +26,7 @@
 //!
 //! The writer batches lines for a few milliseconds, so a crash may lose the latest ones. Lines are also
 //! dropped if the buffer fills up because the file is slow, or if the disk is nearly full. Both the member's
-//! log and the audit log then report how many were lost.
+//! log and the audit log then report how many were lost, and the condition `audit_log` is bad.
 
 mod entry;
 mod line;
@@ -42,7 +42,16 @@ pub use entry::{Auditable, KeyOperation, RequestSummary};
 pub use needs::RequiredAccess;
 pub use pending::PendingRecord;
 
+use kvd_api::health::Condition;
+use kvd_base::amounts::size;
+use kvd_base::escape;
 use sink::Sink;
+
+const REMEDY: &str = "Make sure that the member can write to the audit log. If its disk is full, move the \
+    file and its rotated copies elsewhere: the member creates a new one. Rotate it regularly, or set \
+    --audit-log-path to a larger or faster disk.";
+/// An audit log of this many bytes is worth mentioning when its disk is full.
+const LARGE_BYTES: u64 = 16 << 20;
 
 /// Settings of the audit log (`--audit-log-level`).
 #[derive(Clone, Debug, Default)]
@@ -74,6 +83,29 @@ impl AuditLog {
     /// Returns true if the audit log is enabled.
     pub fn is_enabled(&self) -> bool {
         self.sink.is_some()
+    }
+
+    /// Returns the condition of the member `name`'s audit log, or `None` if it is disabled.
+    pub fn condition(&self, name: &str) -> Option<Condition> {
+        let file = self.sink.as_ref()?.file_state();
+        let path = file.path.to_string_lossy();
+        let cause = file.problem().map(|problem| {
+            let path = escape::line(&path);
+            format!("the audit log of {name} ({path}, {}) {problem}", size(file.bytes))
+        });
+        Some(Condition::from_problem("audit_log", cause, REMEDY))
+    }
+
+    /// Returns a sentence with a trailing space if the audit log is large, and shares a data disk that is full.
+    pub fn advice_for_full_disk(&self) -> Option<String> {
+        let file = self.sink.as_ref()?.file_state();
+        (file.lacks_room && file.bytes >= LARGE_BYTES).then(|| {
+            format!(
+                "The audit log {} and its rotated files take {}: move them off the disk first. ",
+                escape::line(&file.path.to_string_lossy()),
+                size(file.bytes)
+            )
+        })
     }
 
     fn write(&self, line: &str) {

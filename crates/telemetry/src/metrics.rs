@@ -23,6 +23,7 @@ pub mod v2;
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -34,7 +35,6 @@ use kvd_mvcc::CompactionStep;
 use parking_lot::{Mutex, RwLock};
 use prometheus::{Histogram, HistogramVec, IntCounter, Registry, TextEncoder};
 
-pub use conditions::RecentLatencies;
 pub use grpc::{OpenCall, RpcCounters};
 pub use history::SAMPLE_INTERVAL;
 pub use process::{ProcessStats, cached_anonymous_memory};
@@ -78,6 +78,10 @@ pub struct Metrics {
     api_versions: RwLock<HashMap<String, ApiVersionCounters>>,
     local_id: OnceLock<String>,
     history: Mutex<history::SampleHistory>,
+    /// The observations of the last minutes, on which some health conditions are based.
+    pub recent: Mutex<kvd_health::History>,
+    /// The port and the folder of each certificate that this member has generated.
+    pub generated_certificates: Mutex<Vec<(&'static str, PathBuf)>>,
     /// The durations of reads.
     pub reads: ReadDurations,
     /// The counters of `/v2/stats`.
@@ -165,6 +169,8 @@ impl Metrics {
             api_versions: RwLock::default(),
             local_id: OnceLock::new(),
             history: Mutex::default(),
+            recent: Mutex::new(kvd_health::History::new(Instant::now())),
+            generated_certificates: Mutex::default(),
             reads,
             v2: v2::Statistics::default(),
             slow_request,

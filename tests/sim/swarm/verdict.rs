@@ -90,9 +90,9 @@ impl Run {
         for condition in conditions.iter().filter(|it| it.state() == State::Bad) {
             let has_cause = match condition.name.as_str() {
                 "damage" => machine.may_find_damage,
-                // These judge the last 1,000 measurements or more, and a run is too short to replace them.
+                // These judge the last five minutes, and a run is too short to outlast them.
                 "disk_latency" => self.plan.events.iter().any(|it| it.delays_syncs()),
-                "network_latency" => true,
+                "network_latency" | "peer_contact" | "stability" => true,
                 _ => false,
             };
             ensure!(has_cause, "m{} reports {}: {}", place(one), condition.name, condition.cause);

@@ -271,8 +271,12 @@ async fn the_doctor_tells_what_a_member_that_has_not_joined_waits_for() -> Resul
     wait::until("the finding", DEADLINE, || async {
         let (is_ok, text) = run(&half.members[0], "doctor --command-timeout=500ms")?;
         let problem =
-            "has not joined the cluster: it is waiting for a majority of the members\n  Start the other";
+            "has not joined the cluster: it is waiting for a majority of the members; member ";
         ensure!(!is_ok && text.contains(problem), "{text}");
+        ensure!(
+            text.contains("Connection refused") && text.contains("\n  Start the other"),
+            "{text}"
+        );
         ensure!(!text.contains("deadline exceeded"), "{text}");
         Ok(())
     })
@@ -292,9 +296,8 @@ fn remedies_of_conditions(member: &Member) -> Result<()> {
         alarms: Some(&[of_removed_member]),
         lagging_watchers: Some(1),
         slow_reader: None,
-        syncs: Vec::new(),
-        round_trips: Vec::new(),
         certificates: Vec::new(),
+        generated_certificates: &[],
     };
     let conditions = figures.conditions();
     for name in ["watchers", "fragmentation", "alarms"] {

@@ -12,6 +12,7 @@ mod failover;
 mod firewall;
 mod growth;
 mod impatient;
+mod incidents;
 mod large_deletes;
 mod logs;
 mod memory;

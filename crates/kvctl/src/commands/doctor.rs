@@ -83,7 +83,7 @@ pub(crate) async fn doctor(globals: &Globals, args: &DoctorArgs, to: &mut Stream
             let findings = waiting::diagnose_endpoints(&client, &failure).await;
             print_findings(&findings, json, to)?;
             return Err(if findings.is_empty() {
-                failure
+                failure.advise_another_member()
             } else {
                 Failure::silent(failure::ERROR)
             });
@@ -122,15 +122,23 @@ fn notify_wrapped(to: &mut Streams<'_>, note: &str) -> Outcome {
 fn print_findings(findings: &[Finding], json: bool, to: &mut Streams<'_>) -> Outcome {
     let width = terminal_width(io::stdout());
     for Finding { problem, remedy, runbook } in findings {
-        let remedy = match runbook {
-            Some(runbook) => format!("{remedy} Runbook: {runbook}"),
-            None => remedy.clone(),
-        };
+        let runbook = runbook.as_ref().map(|it| format!("Runbook: {it}"));
+        let steps = Vec::from_iter(remedy.lines());
+        let paragraph = Vec::from_iter(steps.iter().copied().chain(runbook.as_deref())).join(" ");
         if json {
-            writeln!(to.out, "{}", json!({ "problem": problem, "remedy": remedy }))?
-        } else {
-            writeln!(to.out, "{}", wrap(problem, "", width))?;
-            writeln!(to.out, "{}", wrap(&format!("  {remedy}"), "  ", width))?
+            writeln!(to.out, "{}", json!({ "problem": problem, "remedy": paragraph }))?;
+            continue;
+        }
+        writeln!(to.out, "{}", wrap(problem, "", width))?;
+        if steps.len() < 2 {
+            writeln!(to.out, "{}", wrap(&format!("  {paragraph}"), "  ", width))?;
+            continue;
+        }
+        for (number, step) in (1..).zip(steps) {
+            writeln!(to.out, "{}", wrap(&format!("  {number}. {step}"), "     ", width))?;
+        }
+        if let Some(runbook) = runbook {
+            writeln!(to.out, "  {runbook}")?;
         }
     }
     Ok(())
@@ -187,13 +195,13 @@ async fn examine_cluster(client: &Client) -> Result<ClusterExamination, Failure>
         view.recovery =
             Some(copies::quorum_loss_remedy(&list_survivors(&contacts, &reports), url.as_deref()));
     }
-    let Judgement { mut findings, notes: load_notes, patience } = judge(&view);
+    let Judgement { mut findings, notes: judged_notes, patience } = judge(&view);
     findings.extend(readiness::find_unready_members(client, &contacts, &view).await);
     let name_notes = names::describe_unresolved_hosts(&contacts).await;
     let notes = [
         describe_coverage_gaps(&contacts, &reports, &findings),
         name_notes,
-        load_notes,
+        judged_notes,
         limit_notes,
     ]
     .concat();
@@ -246,6 +254,10 @@ async fn build_member_report(
     let asked = began..unix_time();
     let mut inspection = contact.inspection.clone().unwrap_or_default();
     inspection.lacks_vote = contact.lacks_vote;
+    inspection.failure.clone_from(&contact.relay_failure);
+    if let Presence::Down(_) = contact.presence {
+        inspection.metrics = contact.public_metrics(client).await.unwrap_or_default();
+    }
     if let Some(status) = contact.status() {
         inspection.conditions =
             conditions::member_conditions(client, contact, members, status, &metrics).await;

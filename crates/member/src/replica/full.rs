@@ -163,7 +163,10 @@ impl MemberContext {
         if self.alarms.is_active(AlarmType::Nospace) {
             return Ok(());
         }
-        let remedy = no_space_remedy();
+        let mut remedy = no_space_remedy();
+        if let Full::Disk(_) = full {
+            remedy.insert_str(0, &self.audit.advice_for_full_disk().unwrap_or_default());
+        }
         match full {
             Full::Store => {
                 let quota = self.config.quota();

@@ -79,6 +79,10 @@ impl MemberContext {
         for name in self.unknown_members() {
             metrics.setting_unknown_member.with_label_values(&[name]).set(1);
         }
+        metrics.unreachable_peers.reset();
+        for (id, reason) in self.connection_failures() {
+            metrics.unreachable_peers.with_label_values(&[&format!("{id:x}"), &reason]).set(1);
+        }
         metrics.set_alarms(&self.alarms.active());
         metrics.protocol_level.set(apply::protocol_level(&self.store).into());
         if !self.store.is_installing()

@@ -5,18 +5,22 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Instant;
 
-use kvd_api::health::{Condition, LOST_ENTRIES_REMEDY, kvutl_check_remedy};
+use kvd_api::health::{Condition, LOST_ENTRIES_REMEDY, ONLY_SMALL_ANSWERS, kvutl_check_remedy};
 use kvd_api::pb::etcdserverpb::AlarmType;
+use kvd_api::pb::kvdpb::Observations;
 use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_base::amounts::{counted, size};
 use kvd_base::clock::unix_seconds;
+use kvd_base::ids::MemberId;
 use kvd_health::{Figures, WATCH_LAG};
 use kvd_raft::Node;
 use kvd_state::apply;
 use kvd_state::datadir::space::Space;
 use kvd_state::error::Result;
-use kvd_telemetry::metrics::{Metrics, RecentLatencies};
+use kvd_telemetry::audit::AuditLog;
+use kvd_telemetry::metrics::Metrics;
 use parking_lot::RwLock;
 
 use super::context::MemberContext;
@@ -43,12 +47,11 @@ pub trait Reporter: Send + Sync {
     fn add_status(&self, _reply: &mut StandingReply) {}
 }
 
-/// The registered [`Reporter`]s, and the recent latencies from which health conditions are derived.
+/// The registered [`Reporter`]s.
 #[derive(Default)]
 pub struct Reporters {
     /// Weak, because each reporter holds the member, which would form a cycle.
     parts: RwLock<Vec<Weak<dyn Reporter>>>,
-    times: RecentLatencies,
 }
 
 impl Reporters {
@@ -66,6 +69,11 @@ impl Reporters {
 impl MemberContext {
     /// Returns all health conditions of this member. A name may occur several times, once for each finding.
     pub fn conditions(&self) -> Vec<Condition> {
+        self.assess().0
+    }
+
+    /// Returns the health conditions, and the observations for the findings that concern several members.
+    pub(crate) fn assess(&self) -> (Vec<Condition>, Observations) {
         let mut conditions = self.judge_figures().unwrap_or_else(|error| {
             vec![Condition::bad(
                 "store",
@@ -74,8 +82,18 @@ impl MemberContext {
             )]
         });
         let name = &self.config.name;
+        // If the members cannot be read, the condition `store` says so.
+        let mut peers = apply::members(&self.store).unwrap_or_default();
+        peers.retain(|it| it.id != self.member_id.0);
+        let round_trip_max = self.node.round_trip_max();
+        let (recent, mut observations) =
+            self.metrics.recent.lock().judge(Instant::now(), name, &peers, round_trip_max);
+        observations.newest_revision_time = self.store.newest_revision_time();
+        observations.connection_failures = self.connection_failures().collect();
+        conditions.extend(recent);
+        conditions.extend(self.audit.condition(name));
         conditions.extend([
-            disk_space(name, &self.node, &self.space, self.has_raised_no_space()),
+            disk_space(name, &self.node, &self.space, self.has_raised_no_space(), &self.audit),
             Condition::from_problem(
                 "disk_hang",
                 self.describe_hung_disk(),
@@ -96,7 +114,31 @@ impl MemberContext {
         }));
         conditions.extend(certificate_files(name, &self.metrics));
         conditions.extend(self.reporters.all().iter().flat_map(|reporter| reporter.conditions()));
-        conditions
+        (conditions, observations)
+    }
+
+    /// Returns the members that this one cannot reach on some or all of its connections.
+    pub(crate) fn unreached_members(&self) -> Vec<MemberId> {
+        let node = &self.node;
+        let status = node.status().borrow().clone();
+        let ids = status.voters.into_iter().chain(status.learners);
+        ids.filter(|id| *id != self.member_id)
+            .filter(|id| node.connected_since(*id).is_none() || node.has_blocked_connection(*id))
+            .collect()
+    }
+
+    /// Returns the ID of each member that is unreached for a known reason, or gets only small messages, with
+    /// that reason.
+    pub(super) fn connection_failures(&self) -> impl Iterator<Item = (u64, String)> {
+        let unreached = self.unreached_members();
+        let status = self.status();
+        let ids = status.voters.into_iter().chain(status.learners);
+        ids.filter(|id| *id != self.member_id).filter_map(move |id| {
+            let peer = self.node.peer(id)?;
+            let failure = peer.connection_failure().filter(|_| unreached.contains(&id));
+            let stalls = || format!("{ONLY_SMALL_ANSWERS}{}", self.config.name);
+            Some((id.0, failure.or_else(|| peer.keeps_stalling().then(stalls))?))
+        })
     }
 
     /// Returns the other members' names in `--initial-cluster` if this member has always been alone in its
@@ -159,6 +201,7 @@ impl MemberContext {
         let expiries = self.metrics.certificate_expiries();
         let blocking = self.budget.reclaimer.blocking(self.store.compacted_revision());
         let slowest = if self.store.is_compacting() { blocking.first() } else { None };
+        let generated_certificates = self.metrics.generated_certificates.lock().clone();
         let figures = Figures {
             name: &self.config.name,
             status: &status(self)?,
@@ -168,20 +211,26 @@ impl MemberContext {
             slow_reader: slowest.map(|registration| {
                 registration.address.map_or_else(|| "a Unix socket".to_owned(), |it| it.to_string())
             }),
-            syncs: self.reporters.times.wal_sync_buckets(&self.metrics),
-            round_trips: self.reporters.times.round_trip_buckets(&self.metrics),
             certificates: expiries.into_iter().map(|(port, end)| (port, end - now)).collect(),
+            generated_certificates: &generated_certificates,
         };
         Ok(figures.conditions())
     }
 }
 
-fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condition {
+fn disk_space(
+    name: &str,
+    node: &Node,
+    space: &Space,
+    has_alarm: bool,
+    audit: &AuditLog,
+) -> Condition {
+    let audit_advice = audit.advice_for_full_disk().unwrap_or_default();
     if let Some(wanted) = node.room_for_snapshot().map(size) {
         return Condition::bad(
             "disk_space",
             format!("{name} cannot catch up: its disk needs {wanted} free to receive the store"),
-            "Free some space on the disk, or enlarge it.",
+            format!("{audit_advice}Free some space on the disk, or enlarge it."),
         );
     }
     // Disarming NOSPACE needs more free space than avoiding it. While the alarm is active, use that higher
@@ -195,7 +244,10 @@ fn disk_space(name: &str, node: &Node, space: &Space, has_alarm: bool) -> Condit
         Ok(is_full) => Condition::from_problem(
             "disk_space",
             is_full.then(|| format!("a disk of {name} is nearly full")),
-            "Free some space on the disk, or enlarge it. The member's log shows which disk is affected.",
+            format!(
+                "{audit_advice}Free some space on the disk, or enlarge it. The member's log shows which \
+                 disk is affected."
+            ),
         ),
         Err(error) => {
             Condition::unknown("disk_space", format!("cannot measure the free disk space: {error}"))

@@ -1,6 +1,7 @@
 //! Holds the TLS configuration of a port, and replaces it as a whole when the files change.
 
 use std::fmt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -100,6 +101,11 @@ impl ReloadableTls {
         }
         let contents = TlsFileContents::read(&options, settings_file::load)?;
         let material = RustlsConfigs::build(&options, &contents)?;
+        if let Some(folder) = options.cert_file.as_deref().and_then(Path::parent)
+            && options.is_self_signed
+        {
+            metrics.generated_certificates.lock().push((port.name(), folder.to_owned()));
+        }
         let port_tls = ReloadableTls {
             port,
             material: ArcSwap::from_pointee(material),

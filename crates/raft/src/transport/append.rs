@@ -24,7 +24,6 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::Instant;
 
 use futures_util::stream::BoxStream;
 use futures_util::{Stream, StreamExt};
@@ -103,7 +102,6 @@ struct Pending {
     prev: Option<LogId>,
     last: Option<LogId>,
     bytes: usize,
-    sent: Instant,
 }
 
 /// One `stream_append` call from openraft, which sends append requests to a peer and yields the replies.
@@ -211,15 +209,7 @@ where
             "the link was replaced while requests were pending"
         );
         self.last_sent = last;
-        self.pending.push_back(Pending {
-            sequence,
-            leader,
-            has_entries,
-            prev,
-            last,
-            bytes,
-            sent: Instant::now(),
-        });
+        self.pending.push_back(Pending { sequence, leader, has_entries, prev, last, bytes });
         self.pending_bytes += bytes;
     }
 
@@ -236,12 +226,10 @@ where
                 NetworkError::from_string("the peer skipped the reply to an append request").into(),
             )));
         }
-        let Pending { leader, has_entries, prev, last, bytes, sent, .. } =
-            self.pending.pop_front()?;
+        let Pending { leader, has_entries, prev, last, bytes, .. } = self.pending.pop_front()?;
         self.pending_bytes -= bytes;
         debug_assert!(!self.pending.is_empty() || self.pending_bytes == 0, "pending bytes leaked");
         self.peer.note_response();
-        self.peer.events().peer_round_trip(self.peer.id, sent.elapsed());
         let partial = |session: &mut Self, up_to: Option<LogId>| {
             if up_to != last {
                 session.finish();

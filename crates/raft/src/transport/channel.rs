@@ -13,6 +13,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use hyper_util::rt::TokioIo;
 use kvd_api::pb::kvdpeerpb as pb;
@@ -55,6 +56,8 @@ pub(crate) struct PeerChannel {
     /// True once a probe has succeeded on the current connection. Only the connection holds a strong
     /// reference to the flag, so a closed connection never counts as verified.
     is_verified: Arc<Mutex<Weak<AtomicBool>>>,
+    /// The time at which the latest attempt to connect succeeded, or the reason why it failed.
+    last_dial: Arc<Mutex<Option<Result<Instant, String>>>>,
     pub(super) hints: Hints,
 }
 
@@ -68,6 +71,8 @@ impl PeerChannel {
         let dial_hints = hints.clone();
         let is_verified = Arc::<Mutex<Weak<AtomicBool>>>::default();
         let current_flag = Arc::clone(&is_verified);
+        let last_dial = Arc::<Mutex<_>>::default();
+        let dial_outcome = Arc::clone(&last_dial);
         let connector = tower::service_fn(move |_: Uri| {
             // Clone the cancellation token before resolving the host name, so that a `disconnect` during the
             // DNS lookup also closes this connection.
@@ -77,8 +82,12 @@ impl PeerChannel {
             let dialing = target.dialer.dial_with(target.id, urls, dial_hints.clone());
             let flag = Arc::default();
             *current_flag.lock() = Arc::downgrade(&flag);
+            let dial_outcome = Arc::clone(&dial_outcome);
             async move {
-                let connection = dialing.await.map_err(NotConnected)?;
+                let connection = dialing.await.map_err(NotConnected);
+                let outcome = connection.as_ref().map(|_| Instant::now());
+                *dial_outcome.lock() = Some(outcome.map_err(ToString::to_string));
+                let connection = connection?;
                 Ok::<_, NotConnected>(TokioIo::new(ClosableConnection {
                     connection,
                     _is_verified: flag,
@@ -99,7 +108,11 @@ impl PeerChannel {
         let client = Client::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        PeerChannel { channel, client, current, is_verified, hints }
+        PeerChannel { channel, client, current, is_verified, last_dial, hints }
+    }
+
+    pub(super) fn last_dial(&self) -> Option<Result<Instant, String>> {
+        self.last_dial.lock().clone()
     }
 
     pub(crate) fn client(&self) -> Client {
@@ -171,6 +184,12 @@ pub fn was_not_sent(status: &Status) -> bool {
 /// Returns true if a call failed because no process listens at the peer's address.
 pub(crate) fn was_refused(status: &Status) -> bool {
     connect_error(status).is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Returns true if a call failed because its connection stopped carrying data, so that a ping went unanswered.
+pub fn has_stalled(status: &Status) -> bool {
+    std::iter::successors(status.source(), |error| (*error).source())
+        .any(|error| error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_timeout))
 }
 
 fn connect_error(status: &Status) -> Option<&io::Error> {

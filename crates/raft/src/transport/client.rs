@@ -1,5 +1,6 @@
 //! The sending side of the transport: a [`Peer`] for each member.
 
+pub(crate) mod link;
 pub(super) mod preconnect;
 mod processes;
 
@@ -21,6 +22,7 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use self::link::LastProbe;
 use self::preconnect::ConnectFailures;
 use self::processes::Processes;
 use super::append::backlog::Backlog;
@@ -32,7 +34,7 @@ use super::identity::{Identity, add_evidence};
 use super::notices::NoticeWanted;
 use super::questions::Questions;
 use super::resolve::Dialer;
-use super::round_trip::{RoundTripChange, RoundTrips};
+use super::round_trip::RoundTrips;
 use super::transfers::Transfers;
 use crate::adapter::type_config::{PeerNode, TypeConfig};
 use crate::events::Events;
@@ -226,6 +228,9 @@ pub(crate) struct Peer {
     last_response: Mutex<Option<Instant>>,
     /// Recent round-trip times, measured by the probes.
     round_trips: Mutex<RoundTrips>,
+    last_probe: Mutex<Option<LastProbe>>,
+    /// The last two times that a connection stalled although the peer answered probes, the older one first.
+    stalls: Mutex<[Option<Instant>; 2]>,
     pub(crate) limits: Limits,
     /// True once the peer has been removed from the cluster. Late responses are then ignored.
     gone: AtomicBool,
@@ -292,6 +297,8 @@ impl Peer {
             processes: Mutex::default(),
             last_response: Mutex::new(None),
             round_trips: Mutex::default(),
+            last_probe: Mutex::default(),
+            stalls: Mutex::default(),
             limits: peers.limits,
             gone: AtomicBool::new(false),
             probe_error: Mutex::default(),
@@ -339,6 +346,7 @@ impl Peer {
     /// Records a failed request, and logs it at most once a minute.
     pub(crate) fn failed(&self, status: &Status) {
         self.events.peer_failed(self.id);
+        self.note_if_stalled(status);
         if kvd_api::error::is_peer_removed(status) {
             self.status.send_if_modified(|status| {
                 let news = !status.removed;
@@ -530,35 +538,6 @@ impl Peer {
                 self.events.peer_disconnected(self.id);
             }
             _ => {}
-        }
-    }
-
-    /// Records the round-trip time of a probe. Logs when the network becomes too slow for the configured
-    /// timeouts, and when it recovers.
-    pub(crate) fn measured(&self, took: Duration) {
-        self.events.peer_round_trip(self.id, took);
-        let news = self.round_trips.lock().note(took, self.limits.round_trip_max());
-        let peer = format!("{:x}", self.id);
-        match news {
-            Some(RoundTripChange::TooLong(round_trip)) => {
-                let (heartbeat, election) = Limits::for_round_trip(round_trip);
-                tracing::warn!(
-                    peer,
-                    ?round_trip,
-                    "the network is too slow for --heartbeat-interval and --election-timeout: \
-                     requests wait longer than necessary, and leadership may change unnecessarily; \
-                     start every member with --heartbeat-interval={heartbeat} \
-                     --election-timeout={election}"
-                );
-            }
-            Some(RoundTripChange::Fine(round_trip)) => {
-                tracing::info!(
-                    peer,
-                    ?round_trip,
-                    "the network is fast enough for the configured timeouts again"
-                );
-            }
-            None => {}
         }
     }
 

@@ -40,6 +40,22 @@ impl PeerHandle {
         Ok(self)
     }
 
+    /// Returns true if the peer answers probes quickly, so neither its process nor its distance is to blame
+    /// for a call that times out.
+    pub fn is_prompt(&self) -> bool {
+        self.peer.is_prompt()
+    }
+
+    /// Returns true if connections that carry large messages keep stalling, while probes get through.
+    pub fn keeps_stalling(&self) -> bool {
+        self.peer.keeps_stalling()
+    }
+
+    /// Returns what the latest attempts to connect reveal about a peer that does not respond, if anything.
+    pub fn connection_failure(&self) -> Option<String> {
+        self.peer.connection_failure()
+    }
+
     /// Returns a channel that reports HTTP status 404 as [`NotServingReason::NotJoined`], because a peer port
     /// serves no gRPC until its member has joined. Use it only for a service that every release has.
     pub fn report_not_joined(self) -> MapResponse<PeerHandle, ResponseMapper> {

@@ -300,6 +300,7 @@ impl Peer for PeerService {
             election_timeout_ms: Some(self.context.options.election.as_millis() as u64),
             protocol_level: Some(kvd_api::PROTOCOL_LEVEL),
             unreachable: unreachable.iter().map(|id| id.0).collect(),
+            lag_ms: Some(self.context.lag.total().as_millis() as u64),
             disk_hangs: self.context.hung_call().is_some(),
             is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
         }))

@@ -9,6 +9,7 @@
 //! - a member whose disk was emptied or reverted ([`loss`]);
 //! - [`preconnect`], which opens the other connections to a peer that responds;
 //! - the measurement of the [round trip](crate::transport::round_trip);
+//! - the report on each [link](crate::transport::client::link);
 //! - a leader that checks its [quorum](crate::election::quorum).
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,6 +91,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
     loop {
         tokio::select! {
             _ = ticks.tick() => {
+                note_tick(&context);
                 let peers = peers(&context);
                 quorum.check(&context);
                 context.allow_elections();
@@ -120,6 +122,18 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
                 in_flight.remove(&key);
             }
         }
+    }
+}
+
+fn note_tick(context: &NodeContext) {
+    let gap = context.lag.tick();
+    if gap > probe_timeout(context) {
+        tracing::warn!(
+            length = ?gap,
+            "this member was paused: check its machine for swapping, a lack of CPU time, or a \
+             snapshot of the virtual machine"
+        );
+        context.options.events.paused(gap);
     }
 }
 
@@ -162,6 +176,8 @@ async fn probe(context: &Arc<NodeContext>, peer: &Peer) -> bool {
         Ok(Ok(reply)) => {
             let took = started.elapsed();
             context.peers.note_process(peer.id, reply.process);
+            let silence_max = INTERVAL + INTERVAL_LOST + probe_timeout(context);
+            peer.assess_link(&reply, took, context.lag.total(), silence_max);
             if let Some(evidence) = reply.evidence {
                 loss::check(context, peer.id, evidence);
             }

@@ -127,7 +127,8 @@ async fn connect_tcp(host_and_port: &str, hints: &Hints) -> io::Result<TcpStream
 
 async fn attempt(address: SocketAddr) -> (SocketAddr, io::Result<TcpStream>) {
     let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
-    (address, stream.unwrap_or_else(|late| Err(late.into())))
+    let timed_out = || io::Error::new(io::ErrorKind::TimedOut, "the connection timed out");
+    (address, stream.unwrap_or_else(|_| Err(timed_out())))
 }
 
 /// Dials the addresses remembered in `hints`, and those that `name` resolves to. Attempts are staggered and

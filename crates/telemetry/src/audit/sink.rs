@@ -18,8 +18,54 @@ const BUFFER_BYTES_MAX: usize = 64 * 1024 * 1024;
 const BATCH_DELAY: Duration = Duration::from_millis(10);
 /// Time between two checks of whether the audit log's file was rotated (renamed or removed).
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The same while no lines arrive.
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// When audit log lines are lost, the member logs an error at most once in this interval.
 const LOSS_REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The time for which a loss counts as recent.
+const LOSS_REMEMBERED_FOR: Duration = Duration::from_secs(60);
+/// The disk must have room for the file to grow by a tenth, and by at least this many bytes.
+const HEADROOM_MIN: u64 = 8 << 20;
+const FULL_DISK: &str = "its disk was nearly full";
+const SLOW_FILE: &str = "writing to the file was too slow";
+
+/// The writer's latest view of the file. Others read it, because looking at the file may block.
+#[derive(Clone, Default)]
+pub(super) struct FileState {
+    pub(super) path: PathBuf,
+    /// The size of the file. While it lacks room, this includes the rotated files beside it.
+    pub(super) bytes: u64,
+    /// True if the disk is so full that lines are lost, or soon will be.
+    pub(super) lacks_room: bool,
+    /// The time and the reason of the latest loss.
+    last_loss: Option<(Instant, String)>,
+    /// The reason why the path cannot be opened after a rotation.
+    reopen_error: Option<String>,
+    checked_at: Option<Instant>,
+}
+
+impl FileState {
+    /// Returns the rest of a sentence about the audit log, if it has lost lines or is about to.
+    pub(super) fn problem(&self) -> Option<String> {
+        if let Some((at, reason)) = &self.last_loss
+            && at.elapsed() < LOSS_REMEMBERED_FOR
+        {
+            return Some(format!("lost lines {} s ago, because {reason}", at.elapsed().as_secs()));
+        }
+        if let Some(error) = &self.reopen_error {
+            return Some(format!(
+                "cannot be reopened, so its lines go to the rotated file: {error}"
+            ));
+        }
+        if self.checked_at.is_some_and(|at| at.elapsed() > 3 * IDLE_CHECK_INTERVAL) {
+            return Some(
+                "is about to lose lines, because a write to it does not return".to_owned(),
+            );
+        }
+        self.lacks_room.then(|| "is about to lose lines for lack of disk space".to_owned())
+    }
+}
 
 /// Accepts lines and passes them to the writer.
 pub(super) struct Sink {
@@ -39,6 +85,7 @@ struct QueuedLines {
     /// Number of audit log lines that were dropped because the buffer was full.
     lost: u64,
     stopping: bool,
+    file: FileState,
 }
 
 impl Sink {
@@ -46,10 +93,11 @@ impl Sink {
     pub(super) fn open(path: &Path, has_room: DiskSpaceCheck) -> std::io::Result<Sink> {
         let file = open(path)?;
         let buffer = Arc::new(LineQueue { lines: Mutex::default(), wake: Condvar::new() });
+        buffer.lines.lock().file.path = path.to_owned();
         let writer = Writer {
             path: path.to_owned(),
             file,
-            rotation_checked_at: Instant::now(),
+            checked_at: None,
             has_partial_line: false,
             has_room,
             lost: 0,
@@ -66,6 +114,7 @@ impl Sink {
         let mut lines = self.buffer.lines.lock();
         if lines.waiting.len() + line.len() > BUFFER_BYTES_MAX {
             lines.lost += 1;
+            lines.file.last_loss = Some((Instant::now(), SLOW_FILE.to_owned()));
             return;
         }
         let was_empty = lines.waiting.is_empty();
@@ -74,6 +123,10 @@ impl Sink {
         if was_empty {
             self.buffer.wake.notify_one();
         }
+    }
+
+    pub(super) fn file_state(&self) -> FileState {
+        self.buffer.lines.lock().file.clone()
     }
 }
 
@@ -97,7 +150,7 @@ fn open(path: &Path) -> std::io::Result<File> {
 struct Writer {
     path: PathBuf,
     file: File,
-    rotation_checked_at: Instant,
+    checked_at: Option<Instant>,
     /// True if a failed write may have left the file's last line incomplete.
     has_partial_line: bool,
     has_room: DiskSpaceCheck,
@@ -111,9 +164,11 @@ impl Writer {
     fn run(mut self) {
         let mut batch = Vec::new();
         loop {
+            self.check_file();
             let mut lines = self.buffer.lines.lock();
-            while lines.waiting.is_empty() && !lines.stopping {
-                self.buffer.wake.wait(&mut lines);
+            if lines.waiting.is_empty() && !lines.stopping {
+                self.buffer.wake.wait_for(&mut lines, IDLE_CHECK_INTERVAL);
+                continue;
             }
             if !lines.stopping {
                 drop(lines);
@@ -125,7 +180,7 @@ impl Writer {
             let stopping = lines.stopping;
             drop(lines);
             if lost > 0 {
-                self.record_loss(lost, "writing to the file is too slow");
+                self.record_loss(lost, SLOW_FILE);
             }
             self.write_batch(&batch);
             batch.clear();
@@ -136,10 +191,9 @@ impl Writer {
     }
 
     fn write_batch(&mut self, batch: &[u8]) {
-        self.reopen_if_rotated();
+        self.check_file();
         if !(self.has_room)(&self.file, batch.len() as u64) {
-            let reason = "its disk is nearly full; free some space, or set --audit-log-path";
-            return self.record_loss(count_lines(batch), reason);
+            return self.record_loss(count_lines(batch), FULL_DISK);
         }
         let mut prefix = String::from(if self.has_partial_line { "\n" } else { "" });
         if self.lost > 0 {
@@ -159,40 +213,64 @@ impl Writer {
     /// Counts lost lines, and reports them in the member's log.
     fn record_loss(&mut self, lines: u64, reason: &str) {
         self.lost += lines;
+        self.buffer.lines.lock().file.last_loss = Some((Instant::now(), reason.to_owned()));
         if self.loss_reported_at.is_none_or(|at| at.elapsed() >= LOSS_REPORT_INTERVAL) {
             self.loss_reported_at = Some(Instant::now());
             let lost = self.lost;
-            tracing::error!(lost, "audit log lines were lost, because {reason}");
+            tracing::error!(
+                lost,
+                remedy = super::REMEDY,
+                "audit log lines were lost, because {reason}"
+            );
         }
     }
 
-    /// Opens the path again if the file was renamed or removed.
-    fn reopen_if_rotated(&mut self) {
-        if self.rotation_checked_at.elapsed() < ROTATION_CHECK_INTERVAL {
+    /// Follows a rotation and publishes the file's state, unless that was done very recently.
+    fn check_file(&mut self) {
+        if self.checked_at.is_some_and(|at| at.elapsed() < ROTATION_CHECK_INTERVAL) {
             return;
         }
-        self.rotation_checked_at = Instant::now();
+        self.checked_at = Some(Instant::now());
+        let reopen_error = self.reopen_if_rotated().err().map(|error| error.to_string());
+        if let Some(error) = &reopen_error {
+            tracing::error!(
+                error,
+                "the audit log cannot be reopened after a rotation: still writing to the old file"
+            );
+        }
+        let mut bytes = self.file.metadata().map_or(0, |it| it.len());
+        let lacks_room = !(self.has_room)(&self.file, (bytes / 10).max(HEADROOM_MIN));
+        if lacks_room {
+            bytes = bytes.max(size_with_rotated_files(&self.path));
+        }
+        let state = &mut self.buffer.lines.lock().file;
+        state.checked_at = self.checked_at;
+        state.reopen_error = reopen_error;
+        state.bytes = bytes;
+        state.lacks_room = lacks_room;
+    }
+
+    /// Opens the path again if the file was renamed or removed.
+    fn reopen_if_rotated(&mut self) -> std::io::Result<()> {
         let is_same_file = match (self.file.metadata(), std::fs::metadata(&self.path)) {
             (Ok(open), Ok(named)) => (open.dev(), open.ino()) == (named.dev(), named.ino()),
             _ => false,
         };
-        if is_same_file {
-            return;
+        if !is_same_file {
+            self.file = open(&self.path)?;
+            self.has_partial_line = false;
         }
-        match open(&self.path) {
-            Ok(file) => {
-                self.file = file;
-                self.has_partial_line = false;
-            }
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "the audit log cannot be reopened after a rotation: still writing to \
-                     the old file"
-                )
-            }
-        }
+        Ok(())
     }
+}
+
+/// Adds up the files in the folder of `path` whose names begin with its name, such as `audit.log.1`.
+fn size_with_rotated_files(path: &Path) -> u64 {
+    let Some((folder, name)) = path.parent().zip(path.file_name()) else { return 0 };
+    let entries = std::fs::read_dir(folder).into_iter().flatten().flatten();
+    let files =
+        entries.filter(|it| it.file_name().as_encoded_bytes().starts_with(name.as_encoded_bytes()));
+    files.flat_map(|it| it.metadata()).map(|it| it.len()).sum()
 }
 
 fn count_lines(batch: &[u8]) -> u64 {
@@ -208,6 +286,28 @@ mod tests {
         while std::fs::read_to_string(path).unwrap_or_default() != text {
             assert!(Instant::now() < end, "{text:?} is not in {}", path.display());
             std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    #[test]
+    fn a_path_that_cannot_be_reopened_is_a_problem() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("audit.log");
+        let sink = Sink::open(&path, Box::new(|_, _| true)).expect("opens");
+        sink.write("one\n");
+        wait_for(&path, "one\n");
+        assert_eq!(sink.file_state().problem(), None);
+        let old = folder.path().join("old");
+        std::fs::rename(&path, &old).expect("renamed");
+        // The writer may have created a new file in between.
+        while std::fs::create_dir(&path).is_err() {
+            std::fs::rename(&path, &old).expect("renamed");
+        }
+        let end = Instant::now() + Duration::from_secs(20);
+        while !sink.file_state().problem().is_some_and(|it| it.contains("cannot be reopened")) {
+            assert!(Instant::now() < end, "the failure is not reported");
+            sink.write("two\n");
+            std::thread::sleep(Duration::from_millis(50));
         }
     }
 

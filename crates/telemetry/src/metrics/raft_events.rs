@@ -1,7 +1,7 @@
 //! Turns the events of Raft and its log into metrics.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvd_api::refusal::PeerRefusal;
 use kvd_base::ids::MemberId;
@@ -18,6 +18,7 @@ impl kvd_raft::wal::Events for Metrics {
 
     fn wal_fsync(&self, took: Duration) {
         self.table.wal_fsync.observe(took.as_secs_f64());
+        self.recent.lock().record_sync(Instant::now(), took);
         self.last_sync_millis.store(took.as_millis() as u64, Ordering::Relaxed);
     }
 }
@@ -36,6 +37,18 @@ impl kvd_raft::Events for Metrics {
     fn peer_round_trip(&self, to: MemberId, took: Duration) {
         self.peer_metrics(to).round_trip.observe(took.as_secs_f64());
         self.v2.record_round_trip(to, took);
+    }
+
+    fn link_measured(&self, to: MemberId, took: Duration) {
+        self.recent.lock().record_round_trip(Instant::now(), to.0, took);
+    }
+
+    fn contact_regained(&self, to: MemberId) {
+        self.recent.lock().record_outage(Instant::now(), to.0);
+    }
+
+    fn paused(&self, length: Duration) {
+        self.recent.lock().record_pause(Instant::now(), length);
     }
 
     fn peer_failed(&self, to: MemberId) {
@@ -70,6 +83,7 @@ impl kvd_raft::Events for Metrics {
 
     fn peer_gone(&self, to: MemberId) {
         self.peer_probed(to, None);
+        self.recent.lock().forget(to.0);
         if let Some(local) = self.local_id.get() {
             let to = format!("{to:x}");
             // Removal fails only if the series does not exist, so ignore the error.

@@ -273,6 +273,8 @@ metrics! {
         (0.0001, 2.0, 16);
     /// The number of connected peers.
     active_peers: IntGaugeVec = "etcd_network_active_peers" ["Local", "Remote"];
+    /// 1 for each peer that this member cannot reach for a known reason.
+    unreachable_peers: IntGaugeVec = "kvd_network_unreachable_peers" ["Remote", "reason"];
     /// 1 for each peer that is running, but refuses this member.
     refusing_peers: IntGaugeVec = "kvd_network_refusing_peers" ["Remote", "reason"];
     /// The number of disconnections of a peer.

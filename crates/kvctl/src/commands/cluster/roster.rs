@@ -50,6 +50,8 @@ pub(crate) struct MemberContact {
     /// Set if this member rejects peer connections from the member that relays kvctl's requests. Contains the
     /// reason.
     pub(crate) refusal: Option<PeerRefusal>,
+    /// The reason why the relaying member got no status from this member. Empty if it got one.
+    pub(crate) relay_failure: String,
     /// The member's status and metrics, fetched through another member with kvd's Inspect RPC. `None` if the
     /// member did not respond.
     pub(crate) inspection: Option<Inspection>,
@@ -127,6 +129,7 @@ async fn probe_member(
     };
     MemberContact {
         refusal: (inspection.as_ref()).and_then(|it| PeerRefusal::from_message(&it.failure)),
+        relay_failure: inspection.as_ref().map(|it| it.failure.clone()).unwrap_or_default(),
         presence,
         url,
         lacks_vote: member.is_learner || inspection.as_ref().is_some_and(|it| it.lacks_vote),
@@ -247,6 +250,16 @@ impl MemberContact {
             (None, Some(inspection)) => inspection.metrics.clone(),
             (None, None) => String::new(),
         })
+    }
+
+    /// Returns the metrics at the member's client URL, or `None` unless this member responds there quickly.
+    /// They show that it runs even if it is cut off, and so cannot serve a login.
+    pub(crate) async fn public_metrics(&self, client: &Client) -> Option<String> {
+        let request = client.metrics(self.member.client_ur_ls.first()?);
+        let metrics = Metrics(timeout(DIRECT_PROBE_GRACE_PERIOD, request).await.ok()?.ok()?);
+        let is_cut_off =
+            metrics.member_id()? == format!("{:x}", self.member.id) && !metrics.has_leader();
+        is_cut_off.then_some(metrics.0)
     }
 
     /// Returns the member's report of its busiest prefixes, users and addresses.

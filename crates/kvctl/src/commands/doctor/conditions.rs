@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use kvd_api::health::{Condition, ConditionsReport, State};
 use kvd_client::pb::{Member, StatusResponse};
 use kvd_client::{Client, Subject};
-use kvd_health::{Figures, WATCH_LAG, fence};
+use kvd_health::{Figures, WATCH_LAG, fence, histograms};
 
 use crate::commands::cluster::metrics::Metrics;
 use crate::commands::cluster::roster::MemberContact;
@@ -54,13 +54,18 @@ pub(crate) async fn member_conditions(
         alarms: alarms.as_ref().map(|listed| &listed.alarms[..]),
         lagging_watchers: lagging.get(&WATCH_LAG.to_string()).map(|count| *count as u64),
         slow_reader: None,
-        syncs: metrics.buckets("etcd_disk_wal_fsync_duration_seconds"),
-        round_trips: metrics.buckets("etcd_network_peer_round_trip_time_seconds"),
         certificates: expiries
             .map(|(port, end)| (port, (end - now.as_secs_f64()) as i64))
             .collect(),
+        generated_certificates: &[],
     };
     let mut conditions = figures.conditions();
+    let syncs = metrics.buckets("etcd_disk_wal_fsync_duration_seconds");
+    conditions.push(histograms::disk_latency(figures.name, &syncs));
+    if members.len() > 1 {
+        let round_trips = metrics.buckets("etcd_network_peer_round_trip_time_seconds");
+        conditions.push(histograms::network_latency(figures.name, &round_trips));
+    }
     conditions.extend(backup_and_migration_conditions(figures.name, metrics));
     conditions
 }

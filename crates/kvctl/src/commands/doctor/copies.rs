@@ -70,18 +70,20 @@ impl SurvivingMember {
     /// Returns instructions for the operator to rebuild the cluster from this surviving member's data.
     fn recovery_steps(&self) -> String {
         let name = &self.name;
-        let steps = format!(
-            "The newest copy is member {name}. Stop all members, start {name} once with --force-new-cluster"
+        let newest = format!("The newest copy is member {name}.");
+        let start = format!(
+            "Only if the other disks are permanently lost: stop all members, start {name} once with \
+             --force-new-cluster"
         );
         let end = "and add new members to it. Any writes missing from this copy will be lost.";
         if self.is_etcd() {
-            return format!("{steps}, {end}");
+            return format!("{newest}\n{start}, {end}");
         }
         format!(
-            "{steps} --force-bump-revision=1000000000, {end} If it was last started with \
-             --force-new-cluster, first start it once without that flag. A member with a config file \
-             ignores flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` \
-             into the file for that start.{}",
+            "{newest} If it was last started with --force-new-cluster, first start it once without that \
+             flag.\n{start} --force-bump-revision=1000000000, {end} A member with a config file ignores \
+             flags: write `force-new-cluster: true` and `force-bump-revision: 1000000000` into the file \
+             for that start.{}",
             kubernetes_recovery_hint(name)
         )
     }
@@ -170,7 +172,8 @@ pub(super) fn quorum_loss_remedy(
     let steps = match find_newest_copy(survivors) {
         Some(NewestCopy::Survivor(survivor)) => survivor.recovery_steps(),
         Some(NewestCopy::Backup) => format!(
-            "The newest copy is the backup: it is ahead of every surviving member. Stop all members, and \
+            "The newest copy is the backup: it is ahead of every surviving member.\nOnly if the other disks are \
+             permanently lost: stop all members, and \
              keep their data directories. Then start a single member (with autopilot, all members) with an \
              empty data directory and `--restore-from={url}`, the destination in --backup-to."
         ),
@@ -180,11 +183,7 @@ pub(super) fn quorum_loss_remedy(
         ),
         None => NEWEST_COPY_UNKNOWN_ADVICE.to_owned(),
     };
-    format!(
-        "{QUORUM_LOSS_REMEDY} Recover from a copy only if their disks are permanently lost. The \
-         remaining copies: {}. {steps}",
-        copies.join("; ")
-    )
+    format!("{QUORUM_LOSS_REMEDY}\nCompare the remaining copies: {}.\n{steps}", copies.join("; "))
 }
 
 /// Suggests the Kubernetes recovery script if `survivor` is the name or URL of a pod from kvd's manifests.
@@ -194,7 +193,7 @@ fn kubernetes_recovery_hint(survivor: &str) -> String {
     match survivor.strip_prefix("etcd-").map(str::parse::<u32>) {
         Some(Ok(_)) => {
             format!(
-                " On Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` performs these steps."
+                "\nOn Kubernetes, `deploy/k8s/recover-quorum.sh {survivor}` performs these steps."
             )
         }
         _ => String::new(),

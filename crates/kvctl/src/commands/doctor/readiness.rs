@@ -1,6 +1,6 @@
 //! Finds the voters that respond to status requests but cannot serve clients.
 
-use kvd_api::health::State;
+use kvd_api::health::{ONLY_SMALL_ANSWERS, State};
 use kvd_base::{escape, tasks};
 use kvd_client::{Client, Error};
 use kvd_health::{ClusterView, Finding, MemberView};
@@ -45,6 +45,7 @@ fn should_be_ready(member: &MemberView) -> bool {
     let mut bad_conditions = member.conditions().iter().filter(|it| it.state() == State::Bad);
     member.votes()
         && member.presence.status().is_some()
+        && !member.inspection.failure.starts_with(ONLY_SMALL_ANSWERS)
         && !bad_conditions.any(|it| READINESS_CONDITION_NAMES.contains(&&*it.name))
 }
 
@@ -67,6 +68,11 @@ async fn find_unready_reason(
             }
             Err(Error::DeadlineExceeded) if contact.inspection.is_some() => {
                 return Some("/readyz does not respond in time".to_owned());
+            }
+            Err(Error::DeadlineExceeded) if !contact.relay_failure.is_empty() => {
+                return Some(
+                    "it answers a status request, but not /readyz or its peers".to_owned(),
+                );
             }
             // Any other result proves nothing: the member may serve HTTP on another port, or be an etcd
             // version without `/readyz`.

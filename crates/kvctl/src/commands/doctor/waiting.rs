@@ -13,7 +13,7 @@ use kvd_api::refusal::PeerRefusal;
 use kvd_base::escape;
 use kvd_base::tasks;
 use kvd_client::{Client, Subject};
-use kvd_health::{Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
+use kvd_health::{ASK_ANOTHER_MEMBER, Finding, RECOVERY_RUNBOOK, refused_member, repair_remedy};
 
 use super::copies::{self, SurvivingMember};
 use super::{BACKUP_WAIT, REEXAMINE_PAUSE};
@@ -22,6 +22,7 @@ use crate::commands::cluster::roster::{ACTIVE_PEERS_METRIC, KNOWN_PEERS_METRIC};
 use crate::failure::{DiagnosisKind, Failure};
 
 const REFUSING_PEERS_METRIC: &str = "kvd_network_refusing_peers";
+const UNREACHABLE_PEERS_METRIC: &str = "kvd_network_unreachable_peers";
 const TLS_FAILURES_METRIC: &str = "kvd_tls_peer_failing";
 const ASK_ANOTHER_MEMBER_ADVICE: &str =
     "To see the state of the cluster, specify another member with --endpoints.";
@@ -36,6 +37,9 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
         return vec![finding];
     }
     let is_unreachable = failure.diagnosis == Some(DiagnosisKind::Unreachable);
+    if !is_unreachable && let Some(findings) = fetch_findings_of_learner(client).await {
+        return findings;
+    }
     let checks = client.endpoints().map(|endpoint| async move {
         let member = async {
             if is_unreachable { find_unjoined_member(client, endpoint).await } else { None }
@@ -51,6 +55,21 @@ pub(super) async fn diagnose_endpoints(client: &Client, failure: &Failure) -> Ve
         findings.extend(find_standby_without_users(client).await);
     }
     findings
+}
+
+/// Returns the findings that the web UI shows, if the endpoint is a learner and there are any. As in etcd, a
+/// learner refuses to list the members, so doctor cannot examine them itself.
+async fn fetch_findings_of_learner(client: &Client) -> Option<Vec<Finding>> {
+    #[derive(serde::Deserialize)]
+    struct MembersPage {
+        findings: Vec<Finding>,
+    }
+    if !client.any_status().await.ok()?.is_learner {
+        return None;
+    }
+    let (_, page) = client.user_page("/v1/members?findings").await.ok()?;
+    let findings = serde_json::from_slice::<MembersPage>(&page).ok()?.findings;
+    (!findings.is_empty()).then_some(findings)
 }
 
 /// Reports a problem if the member at `endpoint` has no leader, and its peer URLs have the wrong scheme,
@@ -140,29 +159,36 @@ async fn find_quorum_loss(client: &Client) -> Option<Finding> {
             ),
         ));
     }
-    Some(Finding {
-        runbook: Some(RECOVERY_RUNBOOK.to_owned()),
-        problem: format!(
-            "{running} of {all} members are running and connected: they have no quorum, so nothing \
-             can be written, and logins fail. The members {} are down or unreachable; a surviving \
-             member's log shows their URLs",
-            escape::line(&down)
-        ),
-        remedy: if survivors.len() < running {
-            format!(
-                "{QUORUM_LOSS_REMEDY} If they are permanently lost, run this command again with all \
-                 surviving members in --endpoints."
-            )
-        } else if client.endpoints().count() < all {
-            format!(
-                "First run this command with all members in --endpoints: if the others have a leader, they \
-                 are serving, and a recovery would lose their writes. {}",
-                copies::quorum_loss_remedy(&survivors, None)
-            )
-        } else {
-            copies::quorum_loss_remedy(&survivors, None)
-        },
-    })
+    let mut problem = format!(
+        "{running} of {all} members are running and connected: they have no quorum, so nothing can be \
+         written, and logins fail. The members {} are down or unreachable{}",
+        escape::line(&down),
+        describe_connection_failures(&survivors[0].metrics)
+    );
+    let mut remedy = if survivors.len() < running {
+        format!(
+            "{QUORUM_LOSS_REMEDY} If they are permanently lost, run this command again with all \
+             surviving members in --endpoints."
+        )
+    } else {
+        copies::quorum_loss_remedy(&survivors, None)
+    };
+    if all - running > all / 2 {
+        problem = format!(
+            "the queried member cannot tell whether the other members are down, or serving behind a \
+             network partition. As seen from there, {problem}"
+        );
+        remedy = format!("{ASK_ANOTHER_MEMBER}\n{remedy}");
+    }
+    Some(Finding { problem, remedy, runbook: Some(RECOVERY_RUNBOOK.to_owned()) })
+}
+
+/// Returns the reasons why a member cannot reach its peers, each after a semicolon.
+fn describe_connection_failures(metrics: &Metrics) -> String {
+    let peers = metrics.samples_with_label(UNREACHABLE_PEERS_METRIC, "Remote");
+    let failures = peers.zip(metrics.samples_with_label(UNREACHABLE_PEERS_METRIC, "reason"));
+    let texts = failures.map(|((peer, _), (reason, _))| format!("; member {peer}: {reason}"));
+    escape::line(&texts.collect::<String>()).into_owned()
 }
 
 /// Collects the member IDs that appear in the label `label` of `metric`, across all surviving members.
@@ -243,7 +269,10 @@ async fn find_unjoined_member(client: &Client, endpoint: &str) -> Option<Finding
     };
     Some(Finding {
         runbook: None,
-        problem: format!("{endpoint} is running, but has not joined the cluster: {cause}"),
+        problem: format!(
+            "{endpoint} is running, but has not joined the cluster: {cause}{}",
+            describe_connection_failures(&metrics)
+        ),
         remedy: format!("{steps} {ASK_ANOTHER_MEMBER_ADVICE}"),
     })
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use kvd_api::PROTOCOL_LEVEL;
+use kvd_api::health::ONLY_SMALL_ANSWERS;
 use kvd_api::member_status::{MemberStatus, PolledMember};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpb::{Inspection, Timing};
@@ -15,11 +16,10 @@ use kvd_api::pb::kvdpeerpb::{StandingReply, StandingRequest};
 use kvd_base::clock::unix_time;
 use kvd_base::ids::MemberId;
 use kvd_base::tasks;
-use kvd_raft::Node;
+use kvd_raft::PeerHandle;
 use kvd_state::apply;
 use kvd_state::error::Result;
 use serde_json::{Value, json};
-use tonic::Status;
 
 use crate::limits;
 use crate::replica::context::MemberContext;
@@ -102,29 +102,36 @@ async fn reply_of(
         return own_reply(member, request).map_err(|error| error.to_string());
     }
     let peer = member.node.peer(id).ok_or("not known as a peer")?;
-    let mut client = StandingClient::new(peer.report_not_joined());
-    match tokio::time::timeout(limits::MEMBER_STATUS_TIMEOUT, client.tell(request)).await {
+    let mut client = StandingClient::new(peer.clone().report_not_joined());
+    let asking = tokio::time::timeout(limits::MEMBER_STATUS_TIMEOUT, client.tell(request));
+    match asking.await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) => Err(explain(&status)),
-        Err(_) => Err("no answer in time".to_owned()),
+        Ok(Err(status)) if kvd_raft::was_not_sent(&status) => {
+            Err(peer.connection_failure().unwrap_or_else(|| "cannot connect".to_owned()))
+        }
+        Ok(Err(status)) if kvd_raft::has_stalled(&status) => Err(explain_silence(member, &peer)),
+        Ok(Err(status)) => Err(status.message().to_owned()),
+        Err(_) => Err(explain_silence(member, &peer)),
     }
 }
 
 /// Builds this member's status, with the optional parts that `request` asks for.
 pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<StandingReply> {
+    let (conditions, observations) = member.assess();
     let mut reply = StandingReply {
         status: Some(status(member)?),
         kvd_version: member.config.version.to_owned(),
         received_percent: member.node.received_percent(),
         protocol_level: PROTOCOL_LEVEL,
         finalizes_in_seconds: member.finalizes_in().map(|time| time.as_secs()),
-        conditions: member.conditions(),
+        conditions,
+        observations: Some(observations),
         timing: Some(Timing {
             clock_ms: unix_time().as_millis() as u64,
             heartbeat_interval_ms: member.config.heartbeat_interval.as_millis() as u64,
             election_timeout_ms: member.config.election_timeout.as_millis() as u64,
         }),
-        unreached_ids: unreached_ids(member.member_id, &member.node),
+        unreached_ids: member.unreached_members().iter().map(|id| id.0).collect(),
         ..StandingReply::default()
     };
     if request.with_metrics {
@@ -144,19 +151,11 @@ pub fn own_reply(member: &MemberContext, request: StandingRequest) -> Result<Sta
     Ok(reply)
 }
 
-fn unreached_ids(own_id: MemberId, node: &Node) -> Vec<u64> {
-    let status = node.status().borrow().clone();
-    let ids = status.voters.iter().chain(&status.learners).copied();
-    ids.filter(|id| *id != own_id)
-        .filter(|id| node.connected_since(*id).is_none() || node.has_blocked_connection(*id))
-        .map(|id| id.0)
-        .collect()
-}
-
-/// Returns a short reason for a failed status request, without the transport's error chain.
-fn explain(status: &Status) -> String {
-    if kvd_raft::was_not_sent(status) {
-        return "cannot connect".to_owned();
+/// Returns the reason why a request to `peer` has timed out.
+fn explain_silence(member: &MemberContext, peer: &PeerHandle) -> String {
+    match peer.connection_failure() {
+        Some(failure) => failure,
+        None if peer.is_prompt() => format!("{ONLY_SMALL_ANSWERS}{}", member.config.name),
+        None => "no answer in time".to_owned(),
     }
-    status.message().to_owned()
 }

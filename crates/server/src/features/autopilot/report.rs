@@ -1,6 +1,7 @@
 //! Builds autopilot's status report from this member's view of the cluster.
 
 use kvd_api::health::Condition;
+use kvd_api::pb::kvdpeerpb::StandingReply;
 use kvd_autopilot::plan::{self, View};
 use kvd_autopilot::status::{Held, MemberStatus, Next, Phase, Status};
 use kvd_base::ids::MemberId;
@@ -15,6 +16,10 @@ use super::view::view;
 impl Reporter for Autopilot {
     fn conditions(&self) -> Vec<Condition> {
         Vec::from_iter(self.desired().condition())
+    }
+
+    fn add_status(&self, reply: &mut StandingReply) {
+        reply.observations.get_or_insert_default().has_autopilot = self.settings().enabled;
     }
 }
 
