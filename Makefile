@@ -11,7 +11,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs incidents proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 build: ## Build kvd and kvctl in target/release (the default)
 	$(CARGO) build --release -p kvd -p kvctl
@@ -227,6 +227,11 @@ proxies: ## Run kvctl behind HAProxy and nginx
 	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test clients
 	$(CARGO) test --workspace --test clients -- --include-ignored proxies:: $(TEST_ARGS)
 
+# Causes common incidents on three members, and grades `kvctl doctor`: make incidents NAMES="packet-loss cpu-limit".
+# Requires root, nft, openssl, faketime and a CPU cgroup.
+incidents: build ## Check that doctor names the cause of each incident
+	KVD="$(BUILD_DIR)/release/kvd" KVCTL="$(BUILD_DIR)/release/kvctl" python3 -B -u tests/incidents/run $(NAMES)
+
 # The tests of the suite `clusters` that take too long for CI.
 slow-clusters: ## Kill members as they leave, and send a large snapshot
 	$(CARGO) test --workspace --no-run
@@ -306,7 +311,7 @@ try-packages: ## Install, upgrade and remove the packages
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
 NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model older oldest-rust try-packages \
-	slow-clusters hogs growth planted aarch64 portable machine
+	slow-clusters hogs incidents growth year planted aarch64 portable machine
 # Only `test` gets these counts, because they would take too long under emulation.
 NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3
 nightly: ## Run the checks that take too long for CI: ETCD=FOLDER/etcd
