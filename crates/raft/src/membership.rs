@@ -6,6 +6,7 @@
 
 pub(crate) mod change;
 pub(crate) mod force;
+pub(crate) mod founding;
 pub(crate) mod promoter;
 
 use kvd_base::ids::MemberId;

@@ -1,6 +1,5 @@
 //! The public handle to a running node. Starts and stops the node, and delegates calls to its components.
 
-use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
@@ -13,7 +12,6 @@ use kvd_base::ids::{LogIndex, MemberId, Term};
 use kvd_base::log_limit::LogLimit;
 use kvd_base::tasks;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{InitializeError, RaftError};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
@@ -23,7 +21,6 @@ use tonic::service::Routes;
 
 use crate::adapter::config::config;
 use crate::adapter::network::NetworkFactory;
-use crate::adapter::type_config::{EntryPayload, Membership, PeerNode, log_id};
 use crate::context::{NodeContext, Raft};
 use crate::election::failover::{self, Failover};
 use crate::election::{doubt, reachability, stall, transfer};
@@ -31,7 +28,7 @@ use crate::error::{Error, Result};
 use crate::log_store::{LogStore, id_out};
 use crate::membership::Member;
 use crate::membership::change::{self, Basis, Change};
-use crate::membership::{force, promoter};
+use crate::membership::{force, founding, promoter};
 use crate::options::Options;
 use crate::proposal::apply::{Applier, Progress};
 use crate::proposal::batcher::{Batcher, Proposer, Queue};
@@ -109,7 +106,7 @@ impl Node {
             options.events.clone(),
         )?;
         log.reconcile(applier.applied())?;
-        restore_first_entry(&log, bootstrap.as_deref()).await?;
+        founding::restore_first_entry(&log, bootstrap.as_deref()).await?;
         if let Some(member) = &options.force_new_cluster {
             force::make_sole_member(&mut log, applier.membership(), member).await?;
             force::fork(&mut log, &mut applier).await?;
@@ -149,7 +146,7 @@ impl Node {
             runtime: Handle::current(),
         });
         if let Some(members) = bootstrap {
-            initialize(&context, &members).await?;
+            founding::initialize(&context, &members).await?;
         }
         context.allow_elections();
         watcher::refresh(&context);
@@ -564,38 +561,5 @@ fn first_status(log: &LogStore) -> Status {
         doubt: log.doubt().map(doubt::describe),
         log_findings: findings.map(ToString::to_string).collect(),
         ..Status::default()
-    }
-}
-
-/// Rewrites the log's first entry, the initial membership, if it was lost, for example in a power cut during
-/// the first start. Without it, openraft would either wait for a leader forever (if it has a stored vote), or
-/// campaign with a log that may have lost entries. Rewriting is safe: the entry is identical on all founding
-/// members, and is not trusted as the current list of voters; see [`doubt`].
-async fn restore_first_entry(log: &LogStore, bootstrap: Option<&[Member]>) -> Result<()> {
-    let has_begun = log.voted_term() > 0 || log.doubt().is_some();
-    let members = match bootstrap {
-        Some(members) if has_begun && log.last().is_none() => members,
-        _ => return Ok(()),
-    };
-    let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
-    let membership = Membership::new(vec![nodes.keys().copied().collect()], nodes)
-        .map_err(|error| Error::Membership(error.to_string()))?;
-    log.write(log_id(0, 0), EntryPayload::Membership(membership))
-        .await
-        .map_err(|error| Error::io("cannot write the first entry of the log", error))
-}
-
-/// Writes the initial membership. Every founding member of a cluster writes the same entry.
-async fn initialize(context: &NodeContext, members: &[Member]) -> Result<()> {
-    if let Some(learner) = members.iter().find(|member| !member.voter) {
-        let what = format!("a new cluster cannot include the learner {:x}", learner.id);
-        return Err(Error::Membership(what));
-    }
-    let nodes: BTreeMap<MemberId, PeerNode> = members.iter().map(|m| (m.id, m.node())).collect();
-    match context.raft().initialize(nodes).await {
-        // `NotAllowed` means that the log is not empty, so this is a restart.
-        Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-        Err(RaftError::APIError(error)) => Err(Error::Membership(error.to_string())),
-        Err(RaftError::Fatal(fatal)) => Err(Error::Stopped { fault: Some(fatal.to_string()) }),
     }
 }
