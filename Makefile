@@ -311,7 +311,7 @@ try-packages: ## Install, upgrade and remove the packages
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
 NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model older oldest-rust try-packages \
-	slow-clusters hogs incidents growth year planted aarch64 portable machine
+	slow-clusters hogs proxies incidents growth year planted aarch64 portable machine
 # Only `test` gets these counts, because they would take too long under emulation.
 NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3
 nightly: ## Run the checks that take too long for CI: ETCD=FOLDER/etcd

@@ -24,12 +24,12 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" nightly --profile minimal && cargo install --locked cargo-fuzz
-      - run: sudo apt-get update && sudo apt-get install -y spin strace
+      - run: sudo apt-get update && sudo apt-get install -y haproxy nginx-light spin strace
       - run: >-
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
-      - run: make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters hogs" ETCD="$RUNNER_TEMP/etcd"
+      - run: make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters hogs proxies" ETCD="$RUNNER_TEMP/etcd"
 
   cpus:
     strategy:

@@ -9,12 +9,12 @@ CAUSES = {
     "slow disk": rf"(disk|sync|volume).*{SLOW}|{SLOW}.*(disk|sync|volume)",
     "hung disk": r"(disk|sync|volume).*(hang|hung|stuck|stall|not returned)",
     "cpu": r"\bcpu|throttl|starv|processor",
-    "paused": r"pause|frozen|freez|hang|hung|stuck|suspend|accepts .*connection",
+    "paused": r"pause|frozen|freeze|freezing|hang|hung|stuck|suspend|accepts .*connection",
     "down": r"does not (answer|respond)|not running|is down|stopped|refused|unreachable|cannot connect",
     "cut off": r"cannot (reach|connect)|can't reach|not reach|unreachable|cut off|block|partition|firewall|isolated",
     "slow network": rf"{NETWORK}.*{SLOW}|{SLOW}.*{NETWORK}|round.?trip",
     "loss": r"loss|los[et]s? .*packet|packets? .*(lost|drop)|retransmi|unreliable|unstable",
-    "mtu": r"\bmtu|\b(large|big)(r|ger)? (packet|message|request|respons|answer|repl|ones)",
+    "mtu": r"\bmtu|\b(large|big)(r|ger)? (packet|message|request|response|answer|repl|ones)",
     "dns": r"\bdns|resolv|look.?up",
     "certificate": r"certificate",
     "expired": r"expired",
@@ -27,11 +27,11 @@ CAUSES = {
     "memory": r"memory",
     "watchers": r"watcher|watches",
     "load": r"load|flood|busiest|calls",
-    "learner": r"learner|promot",
+    "learner": r"learner|promote|promotion",
     "unstarted": r"never started|not (been )?started|not joined",
     "lost data": r"empt(y|ied)|lost .*(data|disk|log|entries)|no data|wiped",
     "backup": r"backup",
-    "client url": r"advertis|loopback|(wrong|incorrect).*url|own (machine|host)",
+    "client url": r"advertise|loopback|(wrong|incorrect).*url|own (machine|host)",
 }
 # Claims that send the operator to a part. They are WRONG if that part is healthy.
 ACCUSATIONS = ["slow disk", "hung disk", "slow network", "clock", "quota", "full disk", "cpu", "dns"]

@@ -155,9 +155,10 @@ fn extract_slow_links(conditions: &mut Vec<&Condition>, view: &ClusterView) -> V
 
 /// Returns the bad conditions of all members.
 ///
-/// Older versions of kvd mistake a peer's slow disk for a slow network, so their verdict only goes to `notes`.
-/// A member in doubt cannot see whether the cluster is serving, so its advice to restore or force a cluster is
-/// replaced while another member is known to be alive, or while the settings explain why none can be reached.
+/// Older versions of kvd mistake a peer's slow disk for a slow network, so their verdict only goes to
+/// `notes`. A member in doubt cannot see whether the cluster is serving, so its advice to restore or force a
+/// cluster is replaced while another member is known to be alive, or while the settings explain why none can
+/// be reached.
 fn bad_conditions(view: &ClusterView, notes: &mut Vec<String>) -> Vec<Condition> {
     let mut conditions = stability::of_cluster(view);
     for condition in view.members.iter().flat_map(|it| it.conditions()).filter(|it| it.is_bad()) {

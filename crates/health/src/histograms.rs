@@ -1,5 +1,5 @@
-//! Judges the latencies of a member that reports no conditions, such as an etcd. Its histograms cover the whole
-//! life of the process, so they are less timely than a [`History`](crate::History).
+//! Judges the latencies of a member that reports no conditions, such as an etcd. Its histograms cover the
+//! whole life of the process, so they are less timely than a [`History`](crate::History).
 
 use kvd_api::health::Condition;
 
@@ -13,8 +13,8 @@ const ROUND_TRIP_MAX: f64 = 0.256;
 /// Number of values that a percentile needs. Fewer would tell how busy the machine was at the start.
 const VALUES_MIN: f64 = 1000.0;
 
-/// Judges the disk of the member `name`. `syncs` has upper bounds in seconds, each with the number of values up
-/// to it.
+/// Judges the disk of the member `name`. `syncs` has upper bounds in seconds, each with the number of values
+/// up to it.
 pub fn disk_latency(name: &str, syncs: &[(f64, f64)]) -> Condition {
     let Some(took) = percentile(syncs) else {
         let cause = format!("fewer than {VALUES_MIN} syncs were measured");

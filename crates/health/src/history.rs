@@ -86,8 +86,8 @@ impl SlowShare {
         self.slowest = self.slowest.max(other.slowest);
     }
 
-    /// Returns the sum of the longest run of latest samples that shows a persistent fault, and the time of its
-    /// last slow sample. Shorter runs count too, because the many fast samples from before a fault would
+    /// Returns the sum of the longest run of latest samples that shows a persistent fault, and the time of
+    /// its last slow sample. Shorter runs count too, because the many fast samples from before a fault would
     /// otherwise hide it.
     fn find_persistent(
         samples: &[(Instant, SlowShare)],

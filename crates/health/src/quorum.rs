@@ -4,8 +4,8 @@
 //! `--force-new-cluster` can lose writes, so it is named only if the members that answer cannot reach enough
 //! others for a majority, none of them has a leader, and no peer refuses them.
 //!
-//! A member that fails a read proves no outage, because it may be the only one that is cut off. So the finding
-//! first says what is known about the others.
+//! A member that fails a read proves no outage, because it may be the only one that is cut off. So the
+//! finding first says what is known about the others.
 
 use kvd_api::error::NotServingReason;
 use kvd_api::health::{QUORUM_LOSS_REMEDY, member_replace_command, replacement_advice};

@@ -1,7 +1,8 @@
 //! Finds members that keep crashing or pausing.
 //!
 //! A single interruption is no finding, even if it hits all members, as a power failure does. Two repeats
-//! are: either three interruptions of one member, or two each of two members, as when faults follow the leader.
+//! are: either three interruptions of one member, or two each of two members, as when faults follow the
+//! leader.
 
 use kvd_api::health::Condition;
 use kvd_api::pb::kvdpb::Observations;

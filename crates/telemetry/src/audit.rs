@@ -96,7 +96,8 @@ impl AuditLog {
         Some(Condition::from_problem("audit_log", cause, REMEDY))
     }
 
-    /// Returns a sentence with a trailing space if the audit log is large, and shares a data disk that is full.
+    /// Returns a sentence with a trailing space if the audit log is large, and shares a data disk that is
+    /// full.
     pub fn advice_for_full_disk(&self) -> Option<String> {
         let file = self.sink.as_ref()?.file_state();
         (file.lacks_room && file.bytes >= LARGE_BYTES).then(|| {

@@ -186,7 +186,8 @@ pub(crate) fn was_refused(status: &Status) -> bool {
     connect_error(status).is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Returns true if a call failed because its connection stopped carrying data, so that a ping went unanswered.
+/// Returns true if a call failed because its connection stopped carrying data, so that a ping went
+/// unanswered.
 pub fn has_stalled(status: &Status) -> bool {
     std::iter::successors(status.source(), |error| (*error).source())
         .any(|error| error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_timeout))

@@ -2,7 +2,8 @@
 //!
 //! A late response has one of two causes: the network, or a process at either end that did not run. Each
 //! member therefore adds up its [`Lag`], and reports it in its responses. Time that either member's lag
-//! explains is not attributed to the link. The results are only reported, and consensus never depends on them.
+//! explains is not attributed to the link. The results are only reported, and consensus never depends on
+//! them.
 
 use std::time::{Duration, Instant};
 
@@ -57,8 +58,8 @@ pub(super) struct LastProbe {
 }
 
 impl Peer {
-    /// Reports a probe's round trip as a property of the link, unless lag may explain it. Reports lost contact
-    /// instead if the same process was silent for longer than `silence_max`.
+    /// Reports a probe's round trip as a property of the link, unless lag may explain it. Reports lost
+    /// contact instead if the same process was silent for longer than `silence_max`.
     pub(crate) fn assess_link(
         &self,
         reply: &pb::ProbeReply,
