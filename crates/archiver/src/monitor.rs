@@ -8,7 +8,8 @@
 //!
 //! Clouds bill every page of a listing. So the audit of a long history lists only the deltas of the newest
 //! chain, and takes the older ones from the previous audit. All are listed every [`AUDITS_PER_FULL_LISTING`]
-//! audits, and before a problem is reported or an object is removed.
+//! audits, and before a problem is reported or an object is removed. A folder costs nothing to list, so every
+//! audit lists all of it.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +29,7 @@ const AUDIT_PERIOD_MIN: Duration = Duration::from_secs(2);
 const AUDIT_PERIOD_MAX: Duration = Duration::from_secs(60);
 /// Lengthens the audit period of a large history, because a listing costs one request per 1,000 objects.
 const PERIOD_PER_SEGMENT: Duration = Duration::from_millis(3);
-/// Only a complete listing grows with the history, so even a year of deltas is audited this often.
+/// Even a year of deltas is audited this often.
 const LARGE_AUDIT_PERIOD_MAX: Duration = Duration::from_secs(720);
 /// One audit in this many lists the whole history. The others may list only the newest chain of deltas.
 const AUDITS_PER_FULL_LISTING: u32 = 120;
@@ -215,7 +216,9 @@ impl<'a> Monitor<'a> {
             let audit = self.auditor.audit(&catalog, head).await;
             (catalog, audit)
         };
-        if let Ok(Audit { chain_start: Some(start), .. }) = audit {
+        if let Ok(Audit { chain_start: Some(start), .. }) = audit
+            && !self.uploader.settings.to.is_folder()
+        {
             // Start the next listing no later than the last recorded upload, because a delta that is older
             // than the full backup may not have arrived yet.
             let first_index = start.min(head.index);

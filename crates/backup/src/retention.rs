@@ -50,7 +50,8 @@ impl Expired {
 
 impl Retention {
     /// Returns the current time for expiry decisions: the earlier of the member's and the destination's
-    /// clock. A single clock that runs ahead therefore cannot make everything expire.
+    /// clock. A single clock that runs ahead therefore cannot make everything expire. A local folder has no
+    /// clock of its own, and so lacks this protection.
     pub fn now(&self, catalog: &Catalog) -> i64 {
         let written_at = catalog.last_written().unwrap_or(0);
         self.clock.min(written_at.saturating_add(self.idle_seconds))

@@ -285,6 +285,42 @@ async fn audit_long_history(behavior: Behavior) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn every_audit_of_a_folder_finds_a_lost_old_delta() -> Result<()> {
+    let mut cluster =
+        Cluster::prepare(1, &["--backup-interval=200ms", "--backup-verify-interval=0"])?;
+    let folder = cluster.folder().join("backup");
+    std::fs::create_dir(&folder)?;
+    cluster.members[0].add_arguments(&[&format!("--backup-to=file://{}", folder.display())]);
+    cluster.start_all().await?;
+    let member = &cluster.members[0];
+    wait_fresh(member).await?;
+    let lost = member.put("a", "lost").await?;
+    let status = wait_fresh(member).await?;
+    let history = status["history"].as_str().context("a history")?;
+    for id in 1..=3000 {
+        std::fs::write(folder.join(old_delta_name(history, id)), "old")?;
+    }
+    for _ in 0..3 {
+        member.put("a", "later").await?;
+        wait_fresh(member).await?;
+    }
+    Kvctl::of(member).succeed(&["backup", "now"])?;
+    ensure!(member.metric("kvd_backup_gaps")? == 0.0);
+    for entry in std::fs::read_dir(folder.join(history).join("part"))? {
+        let path = entry?.path();
+        if path.to_string_lossy().contains(&format!("-{lost:016}-{:016}-", lost - 1)) {
+            std::fs::remove_file(path)?;
+        }
+    }
+    Kvctl::of(member).succeed(&["backup", "now"])?;
+    wait::closely_until("the gap", DEADLINE, || async {
+        ensure!(member.metric("kvd_backup_gaps")? == 1.0);
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_age_includes_a_role_that_was_added_during_an_upload() -> Result<()> {
     let bucket = Bucket::start().await?;
     let cluster =
