@@ -75,6 +75,27 @@ impl Catalog {
         Builder::read(repository, history, chosen_id).await?.with_forks(repository, history).await
     }
 
+    /// Returns the highest revision of the segments after the log index `index`, or `None` if there are none.
+    /// Skips the deltas before the newest full backup, so that it is quick for a long history too.
+    ///
+    /// Fails with [`Error::Store`](crate::Error::Store).
+    pub async fn last_revision_after(
+        repository: &Repository,
+        history: &str,
+        index: u64,
+    ) -> Result<Option<i64>> {
+        let objects = &repository.objects;
+        let full_backups = Catalog::of(
+            history,
+            objects.list(&format!("{history}/{}", Kind::Full.folder())).await?,
+        );
+        let first_index = full_backups.segments.last().map_or(0, |it| it.segment.index).max(index);
+        let start = format!("{history}/{}/{first_index:016}", Kind::Delta.folder());
+        let deltas = Catalog::of(history, objects.list_between(history, &start, None).await?);
+        let segments = full_backups.segments.iter().chain(&deltas.segments).map(|it| it.segment);
+        Ok(segments.filter(|it| it.index > index).map(|it| it.revision).max())
+    }
+
     /// Unfolds the runs in which a clone may have branched off. The listing shows such a fork too late if
     /// the clone's first delta ends far behind it.
     async fn with_forks(mut self, repository: &Repository, history: &str) -> Result<Catalog> {

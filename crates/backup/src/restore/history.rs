@@ -14,7 +14,7 @@ use crate::repository::Repository;
 use crate::restore::planner::{Chain, LinkRequirement, Plan, Planner};
 use crate::restore::replay::Tables;
 use crate::restore::timeline::{self, Moment};
-use crate::stored::StoredSegment;
+use crate::stored::{CLOCK_SKEW_MAX, StoredSegment};
 
 /// The point to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -146,6 +146,7 @@ impl History {
                     let written_at = moment.as_ref().map(|moment| moment.written_at);
                     let mut warnings = Vec::from_iter(moment.and_then(|moment| moment.warning));
                     warnings.extend(missing_edits_warning(&plan));
+                    warnings.extend(self.future_time_warning(target, plan.revision));
                     let revision = plan.revision;
                     let index = plan.segments.last().map_or(0, |last| last.segment.index);
                     if has_open_gap {
@@ -180,16 +181,35 @@ impl History {
                 }
                 Err(error) => error.into(),
             };
-            let Some((segment_error, id)) =
-                cause(&error).and_then(|cause| Some((cause, cause.segment()?.id)))
+            let Some((segment_error, segment)) =
+                cause(&error).and_then(|cause| Some((cause, cause.segment()?)))
             else {
                 return Err(error);
             };
-            has_only_key_errors &=
+            let is_key_error =
                 matches!(segment_error, Error::WrongKey { .. } | Error::Unencrypted(_));
+            has_only_key_errors &= is_key_error;
             skip_reasons.push(segment_error.to_string());
-            planner = planner.without([id]);
+            planner = planner.without([segment.id]);
+            if is_key_error && let Some(key) = segment.key() {
+                // Trying the other segments with that key one by one would unfold the whole history.
+                planner = planner.without_key(key);
+            }
         }
+    }
+
+    /// Warns if a time in the future has selected a `revision` that is not the newest.
+    fn future_time_warning(&self, target: Target, revision: i64) -> Option<String> {
+        let now = unix_seconds();
+        let is_in_future = matches!(target, Target::Time(it) if it > now + CLOCK_SKEW_MAX);
+        (is_in_future && revision < self.planner.newest()?.segment.revision).then(|| {
+            format!(
+                "the revisions after {revision} are dated in the future: this machine's clock shows only \
+                 {}. If that is correct, a member's clock was ahead, and they were written before the \
+                 requested time",
+                time(now)
+            )
+        })
     }
 
     /// Returns the plan for `target`, and the moment that a time has selected. It prefers segments that the
@@ -205,11 +225,10 @@ impl History {
             Target::Revision(revision) => (Some(revision), None),
             Target::Time(seconds) => {
                 let now = unix_seconds();
-                while self.unfold(
-                    &timeline::segments_near(planner, seconds, now),
-                    planner,
-                    runtime,
-                )? {}
+                // Unfold one run at a time, because many deltas without revisions may lie between them.
+                while let Some(run) = timeline::run_near(planner, seconds, now) {
+                    self.unfold(&[run], planner, runtime)?;
+                }
                 let mut read = |stored: &Arc<StoredSegment>| self.read_times(stored, runtime);
                 let moment = timeline::moment_at(planner, seconds, now, &mut read)?;
                 (Some(moment.revision), Some(moment))
@@ -218,25 +237,25 @@ impl History {
         loop {
             let decryptable_planner = planner.clone().with_keys(self.repository.keys());
             let plan = decryptable_planner.plan(revision).or_else(|_| planner.plan(revision))?;
-            if !self.unfold(&plan.segments, planner, runtime)? {
+            if !plan.segments.iter().any(|stored| stored.is_run()) {
                 return Ok((plan, moment));
             }
+            // Try the full backup first, so that each unreadable one does not leave its chain in memory.
+            let last_chunk = vec![Arc::new(plan.segments[0].last_chunk())];
+            runtime.block_on(Pages::new(&self.repository, &self.name, last_chunk).check())?;
+            self.unfold(&plan.segments, planner, runtime)?;
         }
     }
 
-    /// Unfolds the runs among `segments` in `planner`. Returns false if there are none.
+    /// Unfolds the runs among `segments` in `planner`.
     fn unfold(
         &self,
         segments: &[Arc<StoredSegment>],
         planner: &mut Planner,
         runtime: &Handle,
-    ) -> Result<bool> {
-        if !segments.iter().any(|stored| stored.is_run()) {
-            return Ok(false);
-        }
+    ) -> Result<()> {
         let deltas = &mut planner.lineage.deltas;
-        runtime.block_on(self.repository.unfold_among(&self.name, deltas, segments))?;
-        Ok(true)
+        runtime.block_on(self.repository.unfold_among(&self.name, deltas, segments))
     }
 
     /// Returns the pairs of revision and Unix time that a segment contains, sorted by revision.

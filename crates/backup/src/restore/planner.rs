@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use crate::catalog::{Catalog, DamageMark};
 use crate::error::{Error, Result};
-use crate::key::Keyring;
+use crate::key::{KeyId, Keyring};
 use crate::lineage::{Branch, Lineage};
 use crate::segment::Segment;
 use crate::stored::StoredSegment;
@@ -107,6 +107,13 @@ impl Planner {
             .map(|stored| stored.segment.id)
             .collect();
         self.without(undecryptable_ids)
+    }
+
+    /// Excludes the segments that were written with `key`.
+    pub(crate) fn without_key(self, key: KeyId) -> Planner {
+        let segments = self.segments().filter(|stored| stored.key() == Some(key));
+        let ids = Vec::from_iter(segments.map(|stored| stored.segment.id));
+        self.without(ids)
     }
 
     /// Implements [`History::up_to`](crate::History::up_to). No run may span `index`.

@@ -73,7 +73,8 @@ fn build_timeline(
     let upload_delays = planner.segments().map(|stored| stored.written - stored.segment.seconds);
     let clock_skew_seconds = upload_delays.max().unwrap_or(0).min(0);
     // Nothing was uploaded after this second, unless the target shows that this machine's clock is behind.
-    let latest_upload = if target_seconds <= now { now + 1 } else { i64::MAX };
+    let is_clock_behind = target_seconds > now + CLOCK_SKEW_MAX;
+    let latest_upload = if is_clock_behind { i64::MAX } else { now.max(target_seconds) + 1 };
     let mut timeline = Vec::new();
     let mut latest_trusted_time = i64::MIN;
     for stored in segments {
@@ -101,15 +102,15 @@ fn build_timeline(
     (timeline, past_count)
 }
 
-/// Returns the segments that [`moment_at`] looks into. They must not be runs.
-pub(crate) fn segments_near(
+/// Returns a run that must be unfolded because [`moment_at`] looks into it, or `None` if none is left.
+pub(crate) fn run_near(
     planner: &Planner,
     target_seconds: i64,
     now: i64,
-) -> Vec<Arc<StoredSegment>> {
+) -> Option<Arc<StoredSegment>> {
     let (timeline, past_count) = build_timeline(planner, target_seconds, now);
     let steps = timeline.iter().take(past_count + 2).skip(past_count.saturating_sub(1));
-    steps.map(|step| Arc::clone(step.stored)).collect()
+    steps.map(|step| step.stored).find(|stored| stored.is_run()).cloned()
 }
 
 fn has_revision(segment: &Segment, revision: i64) -> bool {

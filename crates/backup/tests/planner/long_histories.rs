@@ -2,12 +2,14 @@
 //! listed, the results must equal those of a catalog that holds every segment.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use kvd_backup::{
     Auditor, Catalog, Choice, DamageMark, Entry, Head, History, Keyring, Kind, Pages, Planner,
-    Repository, Retention, Segment, SegmentWriter, Target,
+    Repository, Restored, Retention, Segment, SegmentWriter, Target,
 };
+use kvd_base::clock::unix_seconds;
 use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -38,6 +40,11 @@ struct LongHistory {
 impl LongHistory {
     /// Writes a history with about `fault_count` faults.
     fn write(seed: u64, fault_count: u32) -> LongHistory {
+        LongHistory::write_with_pause(seed, fault_count, 0..0)
+    }
+
+    /// Like [`LongHistory::write`], but the deltas with the numbers in `pause` add no revisions.
+    fn write_with_pause(seed: u64, fault_count: u32, pause: Range<i64>) -> LongHistory {
         let memory = Arc::<Memory>::default();
         memory.lock().now = START;
         let mut history = LongHistory {
@@ -55,10 +62,11 @@ impl LongHistory {
         for number in 1..=DELTAS {
             let now = START + 10 * number;
             history.memory.lock().now = now;
+            let new_revisions = history.random.random_range(0..3);
             let mut delta = Segment {
                 kind: Kind::Delta,
                 index: head.index + 10,
-                revision: head.revision + history.random.random_range(0..3),
+                revision: head.revision + if pause.contains(&number) { 0 } else { new_revisions },
                 since: head.revision,
                 seconds: now - history.random.random_range(0..15),
                 parent: head.id,
@@ -166,6 +174,18 @@ impl LongHistory {
             Ok(Vec::from_iter(plan.segments.iter().map(|stored| stored.segment.id)))
         };
         format!("{:?}", history.restore(target, self.runtime.handle(), |error| Some(error), read))
+    }
+
+    /// Reads the segments for `target` with `keys`. Also returns how many pages that lists after the opening.
+    fn restore(&self, target: Target, keys: Keyring) -> (kvd_backup::Result<Restored<()>>, usize) {
+        let repository = self.repository.with_keys(keys);
+        let history = self.runtime.block_on(History::open(&repository, Choice::default())).unwrap();
+        self.memory.lock().listed_pages = 0;
+        let read = |plan: kvd_backup::Plan| {
+            self.runtime.block_on(Pages::new(&repository, HISTORY, plan.segments).check())
+        };
+        let outcome = history.restore(target, self.runtime.handle(), |error| Some(error), read);
+        (outcome, self.memory.lock().listed_pages)
     }
 
     /// Compares the audit and some restores of the lineage that ends with `end`.
@@ -292,4 +312,69 @@ fn a_deleted_history_leaves_nothing() {
     let deletion = history.repository.delete_history(HISTORY, &catalog);
     assert_eq!(history.runtime.block_on(deletion), Ok(count));
     assert!(history.names().is_empty());
+}
+
+#[test]
+fn a_restore_that_can_read_nothing_does_not_unfold_the_history() {
+    let history = LongHistory::write(0, 0);
+    for target in [Target::Newest, Target::Time(START + 5000)] {
+        let (outcome, pages) = history.restore(target, Keyring::parse(&"a".repeat(64)).unwrap());
+        let error = outcome.unwrap_err().to_string();
+        assert!(pages <= 3 && error.lines().count() == 1, "{pages} pages: {error:.300}");
+    }
+    for (name, object) in &mut history.memory.lock().objects {
+        if name.contains("/full/") {
+            object.body.truncate(15);
+        }
+    }
+    let (outcome, pages) = history.restore(Target::Newest, Keyring::default());
+    assert!(outcome.is_err() && pages == 0, "{pages} pages");
+}
+
+#[test]
+fn a_restore_by_time_does_not_unfold_the_deltas_between_two_writes() {
+    let history = LongHistory::write_with_pause(0, 0, 100..14_000);
+    let (outcome, pages) = history.restore(Target::Time(START + 50_000), Keyring::default());
+    assert_eq!(outcome.unwrap().revision, history.deltas[5000].revision);
+    assert!(pages <= 3, "{pages} pages");
+}
+
+#[test]
+fn a_target_in_the_future_does_not_hide_a_clock_that_was_ahead() {
+    let mut history = LongHistory::write(0, 0);
+    let last = history.deltas[DELTAS as usize - 1];
+    let now = unix_seconds();
+    let seconds = now + 8 * 3600;
+    history.memory.lock().now = seconds;
+    let Segment { index, revision: since, id: parent, .. } = last;
+    history.upload(Segment {
+        index: index + 1,
+        revision: since + 1,
+        since,
+        seconds,
+        parent,
+        ..last
+    });
+    let restore = |ahead| history.restore(Target::Time(now + ahead), Keyring::default()).0;
+    for ahead in [0, 30, 60] {
+        assert!(restore(ahead).unwrap_err().to_string().contains("clocks disagree"), "{ahead}");
+    }
+    // A much later target may mean that this machine's clock is behind.
+    assert!(restore(3600).unwrap().warnings.concat().contains("dated in the future"));
+    assert!(restore(9 * 3600).unwrap().warnings.is_empty());
+}
+
+#[test]
+fn later_revisions_are_found_without_listing_old_deltas() {
+    let history = LongHistory::write(0, 0);
+    let last = history.deltas[DELTAS as usize - 1];
+    let later_revision = Some(last.revision);
+    for (index, expected) in
+        [(0, later_revision), (last.index - 1, later_revision), (last.index, None)]
+    {
+        history.memory.lock().listed_pages = 0;
+        let listing = Catalog::last_revision_after(&history.repository, HISTORY, index);
+        assert_eq!(history.runtime.block_on(listing), Ok(expected));
+        assert_eq!(history.memory.lock().listed_pages, 1);
+    }
 }

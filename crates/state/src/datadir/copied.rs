@@ -44,18 +44,12 @@ pub async fn check_backup(
     if history.is_empty() {
         return Ok(());
     }
-    let listed = tokio::time::timeout(BACKUP_WAIT, Catalog::read(repository, &history)).await;
-    let Ok(Ok(catalog)) = listed else {
+    let listing = Catalog::last_revision_after(repository, &history, last_index.0);
+    let Ok(Ok(later_revision)) = tokio::time::timeout(BACKUP_WAIT, listing).await else {
         tracing::warn!(%url, history, "the backup cannot be read, and may contain writes that this member lacks");
         return Ok(());
     };
-    let Some(revision) = catalog
-        .segments()
-        .iter()
-        .filter(|it| LogIndex(it.segment.index) > last_index)
-        .map(|it| it.segment.revision)
-        .max()
-    else {
+    let Some(revision) = later_revision else {
         return Ok(());
     };
     Err(StartError::Unrepairable(format!(
