@@ -307,8 +307,16 @@ async fn a_time_is_refused_while_a_later_revision_is_dated_in_the_future() -> Re
     clock.set_ahead(0)?;
 
     let time = before.trim_start_matches("--at=");
-    let (code, said) = kvctl.code_and_text(&["revert", "a", "--yes", "--to", time])?;
-    ensure!(said.contains(&format!("Revision {first} was written at 2")), "{code:?}: {said}");
+    ensure!(kvctl.succeed(&["get", "a", &before])? == "a\nfirst\n");
+    for command in [
+        &["get", "a", &before][..],
+        &["diff", "a", "--from", time],
+        &["diff", "a", "--from=1", "--to", time],
+        &["revert", "a", "--yes", "--to", time],
+    ] {
+        let (code, said) = kvctl.code_and_text(command)?;
+        ensure!(said.contains(&format!("Revision {first} was written at 2")), "{code:?}: {said}");
+    }
     ensure!(kvctl.succeed(&["get", "a", "--print-value-only"])? == "first\n");
     Ok(())
 }

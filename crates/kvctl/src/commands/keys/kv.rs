@@ -15,7 +15,8 @@ use prost::Message as _;
 
 use super::conditional;
 use crate::args::{self, CompactionArgs, DelArgs, GetArgs, Globals, PutArgs};
-use crate::commands::output::key_excerpt;
+use crate::commands::output::{key_excerpt, notify};
+use crate::commands::past::times::{describe_server_choice, resolve_revision};
 use crate::commands::{Session, bytes, is_serializable, past, progress};
 use crate::failure::{CONDITION_FAILED, Failure, MISSING, Outcome};
 use crate::print::Streams;
@@ -42,8 +43,13 @@ pub(crate) async fn get(globals: &Globals, args: &GetArgs, to: &mut Streams<'_>)
         Some(response) => response,
         None => {
             if !args.at.is_empty() {
-                request.revision =
-                    past::times::resolve_revision(&session.client, &request.key, &args.at).await?;
+                let client = &session.client;
+                request.revision = resolve_revision(client, &request.key, &args.at).await?;
+                if let Some(choice) =
+                    describe_server_choice(client, &args.at, request.revision).await
+                {
+                    notify(to, &choice)?;
+                }
             }
             if args.stream {
                 session.client.range_streamed(request).await?

@@ -14,7 +14,7 @@ use similar::TextDiff;
 use super::from_backup::{Backup, ClusterConnection, FROM_BACKUP_FLAG_HINT};
 use super::hunks::diff_hunks;
 use super::replay::{read_matching_events, revision_of};
-use super::times::{EventTimes, resolve_diff_start, resolve_revision};
+use super::times::{EventTimes, describe_server_choice, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::output::{
@@ -345,6 +345,11 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
             let from;
             (from, remark) = resolve_diff_start(client, &prefix, &args.from).await?;
             let until = resolve_revision(client, &prefix, &args.to).await?;
+            for (text, revision) in [(&args.from, from), (&args.to, until)] {
+                if let Some(choice) = describe_server_choice(client, text, revision).await {
+                    notify(to, &choice)?;
+                }
+            }
             compare_revisions(client, &bounds, from, until, with_values).await?
         }
     };

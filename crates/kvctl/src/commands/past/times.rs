@@ -62,7 +62,8 @@ impl RevisionTimes {
                     "cannot tell which revision was current at {}: revision {revision} is dated {}, but \
                      this machine's clock shows {}. Either a member's clock was ahead, or this clock is \
                      behind. Specify a revision instead: {} is the last one with a trustworthy time, and \
-                     `kvctl history KEY` shows the revisions of a key",
+                     `kvctl history KEY` shows the revisions of a key. Add --from-backup=URL to see the \
+                     times that a continuous backup has recorded, which are usually right",
                     kvd_backup::time(unix_time),
                     kvd_backup::time(recorded),
                     kvd_backup::time(now),
@@ -82,13 +83,13 @@ pub(crate) fn describe_choice(revision: i64, written_at: i64) -> String {
 }
 
 /// Like [`describe_choice`], for the server's `revision` that the argument `text` has selected. Returns
-/// `None` if `text` is a revision, or if the server knows no time.
+/// `None` if `text` is a revision, if `revision` is 0 for the current one, or if the server knows no time.
 pub(crate) async fn describe_server_choice(
     client: &Client,
     text: &str,
     revision: i64,
 ) -> Option<String> {
-    if !is_time(text) {
+    if revision == 0 || !is_time(text) {
         return None;
     }
     Some(describe_choice(revision, RevisionTimes::fetch(client).await.unix_time_of(revision)?))
