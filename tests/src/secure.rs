@@ -125,6 +125,8 @@ impl Identity {
             "{what} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n{body}"
         );
         stream.write_all(request.as_bytes()).await?;
+        // A TLS stream may buffer what it has accepted, and reading does not send that.
+        stream.flush().await?;
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.context("the answer")?;
         Ok(String::from_utf8_lossy(&answer).into_owned())
