@@ -476,7 +476,7 @@ async fn an_open_cluster_is_closed_as_its_log_says_and_a_failed_login_is_explain
         ensure!(text.contains(&format!("{:x}", lost.member_id)), "{text}");
         // The others may only be cut off, so the warning must come before the recovery.
         let (warning, _) = text.split_once("--force-new-cluster").context(text.clone())?;
-        ensure!(warning.contains("First run this command with all members in"), "{text}");
+        ensure!(warning.contains("Run `kvctl doctor` on one of the other members first"), "{text}");
         Ok(())
     })
     .await
