@@ -95,8 +95,8 @@ impl Transcoder {
                 return Ok(attach_guard(text, message));
             };
             drop(message);
-            text.shrink_to_fit();
-            reservation.shrink(text.len() as u64);
+            // The spare capacity counts too: the allocator does not shrink a block by less than half.
+            reservation.shrink(text.capacity() as u64);
             Ok(attach_guard(text, reservation))
         })
         .await?
