@@ -1,6 +1,8 @@
 //! Watchers that stop reading, during a [large deletion](super::large_deletes) or while they catch up, cost
 //! little memory and block no other watcher.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, stream};
@@ -20,7 +22,7 @@ use kvd_tests::wait::{DEADLINE, until};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 
@@ -241,7 +243,7 @@ async fn read_beside_paused_watchers(protocol: Protocol) -> Result<()> {
     let cluster = Cluster::start(1, &[&format!("--memory-limit={MEMORY_LIMIT}")]).await?;
     let member = &cluster.members[0];
     let mut watchers = Vec::new();
-    for _ in 0..60 {
+    for _ in 0..100 {
         watchers.push(watch_json(member, protocol).await?);
     }
     let mut reader = watchers.pop().context("a watcher")?;
@@ -278,6 +280,43 @@ async fn a_slow_json_client_does_not_delay_grpc_watchers() -> Result<()> {
         watch_beside_slow_client(Protocol::WebSocket, "/v3/watch", watch),
         watch_beside_slow_client(Protocol::Http, "/v3/election/observe", r#"{"name":"ZQ=="}"#),
     )?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_reader_of_a_split_response_stays_connected_and_delays_no_grpc_watcher() -> Result<()>
+{
+    // The keys are `e/` and `e0` in Base64.
+    let create = r#"{"create_request":{"key":"ZS8=","range_end":"ZTA=","prev_kv":true}}"#;
+    // The member is always above this limit.
+    let arguments = ["--memory-limit=1000000", "--max-request-bytes=4000000"];
+    let cluster = Cluster::start(1, &arguments).await?;
+    let member = &cluster.members[0];
+    let value = "v".repeat(3_900_000);
+    for key in ["e/1", "e/2", "e/3"] {
+        member.put(key, value.clone()).await?;
+    }
+    let mut slow = watch_over_http(member, "POST /v3/watch", create, "created").await?;
+    let mut watcher = Watcher::open(member, WatchCreateRequest::default()).await?;
+    let delete = DeleteRangeRequest { key: "e/".into(), range_end: "e0".into(), prev_kv: false };
+    member.kv().await?.delete_range(delete).await?;
+    read_slowly(&mut slow, 1).await?;
+    member.put("big/1", vec![0; 1_000_000]).await?;
+    tokio::select! {
+        result = read_slowly(&mut slow, 100) => bail!("the slow client finished first: {result:?}"),
+        response = watcher.next() => ensure!(response?.events.len() == 1),
+    }
+    read_slowly(&mut slow, 6).await?;
+    ensure!(!member.log().contains("closed a slow client's stream"));
+    Ok(())
+}
+
+/// Reads 40 kB per second for so many `seconds`.
+async fn read_slowly(connection: &mut TcpStream, seconds: usize) -> Result<()> {
+    for _ in 0..seconds * 10 {
+        timeout(DEADLINE, connection.read_exact(&mut [0; 4000])).await??;
+        sleep(Duration::from_millis(100)).await;
+    }
     Ok(())
 }
 

@@ -22,7 +22,7 @@ use kvd_api::error::WireError;
 use prost_reflect::MessageDescriptor;
 use tonic::Status;
 
-use crate::call::{Messages, Replies};
+use crate::call::{Messages, Replies, single_message};
 use crate::error::{Error, Result};
 use crate::v3::transcoder::{RECLAIMABLE_BYTES_MIN, Transcoder};
 
@@ -124,14 +124,15 @@ impl LineEncoder {
                 return Ok(None);
             };
             let (separator, text) = self.convert(message).await?;
-            // To reclaim a whole line, the member closes its connection.
-            let is_whole =
-                self.expected == ExpectedMessage::Reply && self.transport != Transport::Http2;
-            if is_whole || (separator.is_empty() && text.len() <= RECLAIMABLE_BYTES_MIN) {
+            // Without HTTP/2, only the socket can tell a slow client from a stalled one. To reclaim the
+            // text, the member closes that socket.
+            let is_whole = self.transport != Transport::Http2;
+            if separator.is_empty() && (is_whole || text.len() <= RECLAIMABLE_BYTES_MIN) {
                 return Ok(Some(text));
             }
             let Transcoder { rpcs, peer, .. } = &self.transcoder;
-            self.unsent_chunks = Some(rpcs.reclaimable(peer, text));
+            self.unsent_chunks =
+                Some(if is_whole { single_message(text) } else { rpcs.reclaimable(peer, text) });
             if !separator.is_empty() {
                 return Ok(Some(separator.into()));
             }

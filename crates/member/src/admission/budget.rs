@@ -82,9 +82,9 @@ pub enum Purpose {
     Page,
     /// A response larger than [`PAGE_MAX`].
     List,
-    /// A watch response, or a piece of one.
+    /// A gRPC watch response, or a piece of one.
     Events,
-    /// A watch response as one line of JSON. Its memory is held for as long as the client keeps reading.
+    /// A JSON watch response, or a piece of one. Its memory is held for as long as the client keeps reading.
     Line,
     /// A line that needs more than [`OVERDRAWN_RESERVATION_MAX`].
     LongLine,

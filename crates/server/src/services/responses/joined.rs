@@ -4,8 +4,8 @@
 //! For them, one reservation covers the whole response and replaces those of its pieces. Watchers that held
 //! some pieces while they waited for more would block each other forever.
 //!
-//! A client that keeps reading a line is never closed, however long that takes. Lines therefore have their
-//! own [`Purpose`], so that they delay only other lines.
+//! A client that keeps reading a line is never closed, however long that takes. Lines and their pieces
+//! therefore have their own [`Purpose`], so that they delay only other JSON clients.
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt};
@@ -22,6 +22,11 @@ use crate::services::call::Call;
 /// Returns the memory that `bytes` of events need until they have been sent.
 pub(crate) fn memory_for(call: &Call, bytes: u64) -> u64 {
     if call.peer.gateway { bytes * limits::JSON_RESPONSE_FACTOR } else { bytes }
+}
+
+/// Returns the purpose for which the events of `call` reserve their memory.
+pub(crate) fn purpose_for(call: &Call) -> Purpose {
+    if call.peer.gateway { Purpose::Line } else { Purpose::Events }
 }
 
 /// Says where the memory for a response's pieces comes from.
@@ -44,7 +49,7 @@ impl PieceMemory {
         let memory = memory_for(call, bytes as u64);
         match self {
             PieceMemory::Separate => {
-                Some(call.member.budget.reserve_eventually(client, Purpose::Events, memory).await)
+                Some(call.member.budget.reserve_eventually(client, purpose_for(call), memory).await)
             }
             PieceMemory::Covered => None,
         }
@@ -94,8 +99,7 @@ pub(crate) async fn reserve_whole(
     let budget = &call.member.budget;
     let memory = memory_for(call, length);
     if memory <= OVERDRAWN_RESERVATION_MAX {
-        let purpose = if call.peer.gateway { Purpose::Line } else { Purpose::Events };
-        return Some(budget.reserve_eventually(client, purpose, memory).await);
+        return Some(budget.reserve_eventually(client, purpose_for(call), memory).await);
     }
     // So much may never be free, so this wait needs a limit.
     let purpose = if call.peer.gateway { Purpose::LongLine } else { Purpose::List };

@@ -20,7 +20,6 @@ use kvd_api::error::with_code;
 use kvd_api::unread::attach_guard;
 use kvd_api::wire::WatchResponse;
 use kvd_member::admission::ClientId;
-use kvd_member::admission::budget::Purpose;
 use kvd_member::admission::reclaim::{Reclaimable, Resource};
 use kvd_member::limits;
 use kvd_member::replica::off_thread::run_long_read;
@@ -31,7 +30,7 @@ use super::{Session, Work};
 use crate::error::{Error, Result};
 use crate::services::call::Call;
 use crate::services::responses::events::LongEvents;
-use crate::services::responses::joined::{PieceMemory, memory_for, watch_response};
+use crate::services::responses::joined::{PieceMemory, memory_for, purpose_for, watch_response};
 use crate::services::responses::long::{cuts, explain_reclaimed};
 
 /// Maximum number of pieces that are planned at once. With large previous values, each event is a piece.
@@ -95,7 +94,8 @@ impl Reader {
             // A response that may be joined must hold no reservation before it has its own.
             if pieces.is_empty()
                 && self.call.peer.joined_bytes_max == 0
-                && let Some(reservation) = budget.try_reserve(self.client, Purpose::Events, memory)
+                && let Some(reservation) =
+                    budget.try_reserve(self.client, purpose_for(&self.call), memory)
             {
                 let encoded = reservation.attach(page.encode(cut, piece.bytes)?);
                 // The client may stop reading before it asks for this piece.
