@@ -200,13 +200,14 @@ async fn log_in(call: &Call, request: AuthenticateRequest) -> Result<(String, i6
             }
             continue;
         }
+        let level = kvd_state::apply::protocol_level(&member.store);
         if let Some(token) = previous
             && can_reuse_token(call, &name, revision)
         {
-            return Ok((token.to_owned(), member.store.current_revision()));
+            let token = simple::format_token(token.secret, token.index, level);
+            return Ok((token, member.store.current_revision()));
         }
         let secret = adopted.clone().map_or_else(simple::new_secret, Ok)?;
-        let level = kvd_state::apply::protocol_level(&member.store);
         let request = login_command(&login, &secret, adopted.is_some(), revision, level)?;
         // Queue with the user's writes, so that a flood of logins does not delay those of other users.
         match member.submit(ClientId::new(Some(&name), &call.peer), None, request).await {
@@ -231,9 +232,9 @@ async fn log_in(call: &Call, request: AuthenticateRequest) -> Result<(String, i6
 
 /// Returns the call's token if it was issued for the same `login`. etcd's Go client logs in for every stream,
 /// and sends its previous token along.
-fn previous_token<'a>(call: &'a Call, login: &Login<'_>) -> Option<&'a str> {
-    let token = call.credentials.token.as_deref()?;
-    SentToken::parse(token)?.was_issued_for(&call.member.store, login).then_some(token)
+fn previous_token<'a>(call: &'a Call, login: &Login<'_>) -> Option<SentToken<'a>> {
+    let token = SentToken::parse(call.credentials.token.as_deref()?)?;
+    token.was_issued_for(&call.member.store, login).then_some(token)
 }
 
 /// Returns true if any other call would accept the call's token for `user`, whose password was verified at

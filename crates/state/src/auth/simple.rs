@@ -29,7 +29,8 @@ pub type Digest = [u8; SHA256_OUTPUT_LEN];
 
 /// A token received from a client, parsed but not yet validated.
 pub struct SentToken<'a> {
-    secret: &'a str,
+    /// The token's random part.
+    pub secret: &'a str,
     /// The index of the log entry that created the token.
     pub index: LogIndex,
     /// The SHA-256 of the token's random part, by which it is looked up.

@@ -125,6 +125,10 @@ async fn a_repeated_login_returns_its_token_until_that_has_ended() -> Result<()>
         let token = alice.at(member).await?.log_in_again("alice", PASSWORD).await?;
         assert_eq!(Some(token), alice.token);
     }
+    let respelled =
+        Session { token: alice.token.as_ref().map(|it| it.replace('_', ".0")), ..alice.clone() };
+    assert_ne!(respelled.token, alice.token);
+    assert_eq!(Some(respelled.log_in_again("alice", PASSWORD).await?), alice.token);
     assert_eq!(cluster.members[leader].metric(LOGINS)?, logins);
 
     let mut alice = alice.at(&cluster.members[follower]).await?;
