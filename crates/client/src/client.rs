@@ -486,6 +486,7 @@ impl Client {
     {
         let deadline = self.deadline();
         let mut refusals = Refusals::until(deadline);
+        let mut pages = 0;
         loop {
             let token = self.who().await?;
             let connection = self.balancer().connect(deadline).await?;
@@ -498,8 +499,8 @@ impl Client {
                     }
                     let error = retry::stream_failed(&status, connection.endpoint());
                     let may_reopen = retry::may_reopen(&status) || self.can_avoid_learner(&error);
-                    if may_reopen && Instant::now() + retry::BACKOFF < deadline {
-                        tokio::time::sleep(retry::BACKOFF).await;
+                    if may_reopen && retry::back_off(pages, deadline).await {
+                        pages += usize::from(error.is_error_page());
                         continue;
                     }
                     let is_outdated = self.is_outdated(&error, token.as_ref());

@@ -7,6 +7,8 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::ResponseHeader;
 use tonic::Code;
 
+use crate::proxy::PAGE_TEXT;
+
 /// A result of this crate.
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -185,6 +187,11 @@ impl Error {
             Error::Login(why) => why.is_temporary(),
             _ => false,
         }
+    }
+
+    /// Returns true if the response was an HTTP error page, probably from a proxy.
+    pub fn is_error_page(&self) -> bool {
+        self.to_string().ends_with(PAGE_TEXT)
     }
 
     /// Returns true if the user lacks the permission, or if the request had no valid token.

@@ -19,10 +19,13 @@ use tonic::transport::{self, Channel};
 use tonic::{Code, Status};
 use tower::{BoxError, Service};
 
+/// Follows the HTTP status in the error for a page.
+pub(crate) const PAGE_TEXT: &str = "instead of a gRPC response, probably from a proxy";
+
 /// A response that no gRPC server has completed.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum Interference {
-    #[error("received HTTP {0} instead of a gRPC response, probably from a proxy")]
+    #[error("received HTTP {0} {PAGE_TEXT}")]
     Page(StatusCode),
     #[error("the response ended without a gRPC status, probably because a proxy closed it")]
     Truncation,
@@ -54,10 +57,9 @@ fn check_head(response: Unchecked) -> Checked {
     let status = response.status();
     let has_grpc_status = response.headers().contains_key(Status::GRPC_STATUS);
     let content_type = response.headers().get(CONTENT_TYPE);
-    let is_grpc = status == StatusCode::OK
-        && content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/grpc"));
-    // A proxy may answer in gRPC's terms, but no code makes a 5xx a certain refusal.
-    if status.is_server_error() || !(is_grpc || has_grpc_status) {
+    let is_grpc = content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/grpc"));
+    // A gRPC server answers every valid call with 200, so a gRPC status on another page is the proxy's.
+    if status != StatusCode::OK || !(is_grpc || has_grpc_status) {
         return Err(Interference::Page(status).into());
     }
     Ok(response.map(|body| CheckedBody { body, has_grpc_status }))

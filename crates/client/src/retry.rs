@@ -21,7 +21,8 @@
 //! Every error that a proxy causes is [temporary](Error::is_temporary), so watches and waiting locks go on.
 //!
 //! A request pauses for about 25 ms, with jitter, after each majority of the endpoints that failed.
-//! It is sent at most 100 times and never after its deadline.
+//! It is sent at most 100 times and never after its deadline. An error page does not count towards that
+//! number. Like a refused connection, it doubles the pause, up to half a second.
 //!
 //! Source: etcd `client/v3/retry.go`, `retry_interceptor.go`.
 
@@ -46,7 +47,9 @@ const ATTEMPTS_MAX: usize = 100;
 /// Maximum number of tokens tried for one request.
 const TOKENS_MAX: usize = 3;
 /// Pause between attempts, before jitter.
-pub(crate) const BACKOFF: Duration = Duration::from_millis(25);
+const BACKOFF: Duration = Duration::from_millis(25);
+/// Longest pause after repeated failures, before jitter.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// The rule for sending a request again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,6 +155,7 @@ pub(crate) async fn run<'a>(
 ) -> Result<()> {
     let started = Instant::now();
     let mut attempt = 0;
+    let mut pages = 0;
     loop {
         let connection = balancer.connect(deadline).await?;
         let sent = Instant::now();
@@ -180,9 +184,11 @@ pub(crate) async fn run<'a>(
             connection.failed();
         }
         attempt += 1;
+        let is_page = matches!(fate, Fate::Page(_));
+        pages += usize::from(is_page);
         let nobody_else = fate == Fate::Learner && balancer.endpoints().count() == 1;
         // Without time for another connection, the error would blame a server that has answered.
-        let exhausted = attempt >= ATTEMPTS_MAX || nobody_else || is_over(deadline);
+        let exhausted = attempt - pages >= ATTEMPTS_MAX || nobody_else || is_over(deadline);
         if exhausted || !may_retry(rule, fate) {
             return Err(into_error(status, fate, connection.endpoint(), deadline, started));
         }
@@ -191,14 +197,23 @@ pub(crate) async fn run<'a>(
             code = code_name(status.code()),
             "retrying the request"
         );
-        if attempt % balancer.quorum() == 0 {
-            let wake = Instant::now() + jittered(BACKOFF);
-            if wake >= deadline {
-                return Err(into_error(status, fate, connection.endpoint(), deadline, started));
-            }
-            sleep_until(wake).await;
+        let doublings = if is_page { pages - 1 } else { 0 };
+        if attempt % balancer.quorum() == 0 && !back_off(doublings, deadline).await {
+            return Err(into_error(status, fate, connection.endpoint(), deadline, started));
         }
     }
+}
+
+/// Pauses before another attempt. Returns false at once if the pause would leave too little time for it, so
+/// that the caller reports the cause instead of a timeout.
+pub(crate) async fn back_off(doublings: usize, deadline: Instant) -> bool {
+    let pause = jittered(BACKOFF_MAX.min(BACKOFF * (1 << doublings.min(8))));
+    let wake = Instant::now() + pause;
+    if wake + pause / 4 >= deadline {
+        return false;
+    }
+    sleep_until(wake).await;
+    true
 }
 
 /// Returns when a request should stop waiting for the silent member of `connection`. A write waits for a part
@@ -242,12 +257,7 @@ impl Refusals {
         if self.count == 1 {
             return true;
         }
-        let wake = Instant::now() + jittered(BACKOFF);
-        if self.count >= ATTEMPTS_MAX || wake >= self.deadline {
-            return false;
-        }
-        sleep_until(wake).await;
-        true
+        self.count < ATTEMPTS_MAX && back_off(0, self.deadline).await
     }
 }
 

@@ -1,7 +1,9 @@
 //! `kvctl` behind HAProxy and nginx. A proxy's error counts as a lost connection, not as a member's answer.
 
 use std::fs;
+use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
@@ -96,8 +98,12 @@ impl Proxy {
         Ok(Proxy { _process: process, port })
     }
 
+    fn endpoint(&self) -> String {
+        format!("127.0.0.1:{}", self.port.number())
+    }
+
     fn kvctl(&self) -> Kvctl<'static> {
-        Kvctl::at(&format!("127.0.0.1:{}", self.port.number())).flags(&["--command-timeout=60s"])
+        Kvctl::at(&self.endpoint()).flags(&["--command-timeout=60s"])
     }
 }
 
@@ -175,8 +181,8 @@ async fn wait_for_queue(cluster: &Cluster, length: usize) -> Result<()> {
 
 /// Waits until the proxy has ended a quiet watch that began after all others.
 async fn wait_for_idle_timeout(proxy: &Proxy) -> Result<()> {
-    let endpoint = format!("127.0.0.1:{}", proxy.port.number());
-    let client = kvd_client::Client::builder([endpoint]).request_timeout(DEADLINE).build()?;
+    let client =
+        kvd_client::Client::builder([proxy.endpoint()]).request_timeout(DEADLINE).build()?;
     let mut watch = client.watch_fragments("quiet", kvd_client::WatchOptions::new()).await?;
     let error = tokio::time::timeout(DEADLINE, watch.next()).await?.err().context("an error")?;
     ensure!(matches!(error, kvd_client::Error::ConnectionLost { .. }), "{error:?}");
@@ -268,10 +274,7 @@ async fn an_error_page_is_named_and_decides_what_is_repeated() -> Result<()> {
                 Process::start(proxy.kvctl().command("get key")?, cluster.folder(), "get.log")?;
             count_pages(&cluster, "Range", status, 2).await?;
             fs::remove_file(&switch)?;
-            // A busy machine may have let the get use up its 100 attempts.
-            let has_succeeded = get.wait_exit(DEADLINE).await?.success();
-            let attempts = count_pages(&cluster, "Range", status, 2).await?;
-            ensure!(has_succeeded || attempts >= 99, "{}", get.log());
+            ensure!(get.wait_exit(DEADLINE).await?.success(), "{}", get.log());
         } else {
             let error = proxy.kvctl().fail("get key")?;
             ensure!(error.contains(&format!("HTTP {status} ")), "{error}");
@@ -288,7 +291,10 @@ async fn an_error_page_is_named_and_decides_what_is_repeated() -> Result<()> {
 async fn commands_reconnect_after_any_error_page() -> Result<()> {
     const STATUSES: [u16; 2] = [403, 500];
     let cluster = Cluster::start(1, &[]).await?;
-    let proxy = Proxy::nginx(&cluster, &error_pages(&cluster, &STATUSES)).await?;
+    // A page remains a page if it carries a gRPC status, here PermissionDenied.
+    let rules = error_pages(&cluster, &STATUSES)
+        .replace("return 403", "add_header grpc-status 7 always; return 403");
+    let proxy = Proxy::nginx(&cluster, &rules).await?;
     let mut commands = Commands::start(&cluster, &proxy).await?;
     for status in STATUSES {
         let switch = cluster.folder().join(status.to_string());
@@ -299,4 +305,78 @@ async fn commands_reconnect_after_any_error_page() -> Result<()> {
         commands.check(&cluster, &status.to_string()).await?;
     }
     commands.finish(&cluster).await
+}
+
+/// Starts a member behind nginx. Returns the file that turns on error pages with `status`.
+async fn member_behind_nginx(status: u16) -> Result<(Cluster, Proxy, PathBuf)> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let proxy = Proxy::nginx(&cluster, &error_pages(&cluster, &[status])).await?;
+    let switch = cluster.folder().join(status.to_string());
+    Ok((cluster, proxy, switch))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nginx"]
+async fn a_read_backs_off_until_its_timeout() -> Result<()> {
+    let (cluster, proxy, switch) = member_behind_nginx(503).await?;
+    fs::write(switch, "")?;
+    let started = Instant::now();
+    Kvctl::at(&proxy.endpoint()).fail("--command-timeout=5s get key")?;
+    ensure!(started.elapsed() > Duration::from_secs(4), "{:?}", started.elapsed());
+    let attempts = count_pages(&cluster, "Range", 503, 1).await?;
+    ensure!(attempts < 20, "{attempts} attempts");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nginx"]
+async fn a_lock_leaves_the_queue_after_an_outage_or_warns() -> Result<()> {
+    let (cluster, proxy, switch) = member_behind_nginx(500).await?;
+    let start = |name: &str, kvctl: Kvctl<'_>| {
+        Process::start(kvctl.command("lock --ttl=600 job")?, cluster.folder(), name)
+    };
+    let mut holder = start("holder.log", proxy.kvctl())?;
+    holder.wait_log("job/", DEADLINE).await?;
+    let mut waiter = start("waiter.log", Kvctl::at(&proxy.endpoint()))?;
+    wait_for_queue(&cluster, 2).await?;
+    fs::write(&switch, "")?;
+    holder.signal(Signal::INT)?;
+    count_pages(&cluster, "LeaseRevoke", 500, 2).await?;
+    waiter.signal(Signal::INT)?;
+    waiter.wait_log("revocation was not confirmed", DEADLINE).await?;
+    fs::remove_file(&switch)?;
+    ensure!(holder.wait_exit(DEADLINE).await?.success(), "{}", holder.log());
+    wait_for_queue(&cluster, 1).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nginx"]
+async fn an_observer_and_a_mirror_wait_for_the_proxy() -> Result<()> {
+    let (cluster, proxy, switch) = member_behind_nginx(429).await?;
+    let member = &cluster.members[0];
+    member.put("from/leader", "value-start").await?;
+    fs::write(&switch, "")?;
+    let arguments = format!("make-mirror --prefix=from/ --dest-prefix=to/ {}", proxy.endpoint());
+    let mirror = Kvctl::patient(member).command(arguments.as_str())?;
+    let _mirror = Process::start(mirror, cluster.folder(), "mirror.log")?;
+    count_pages(&cluster, "Txn", 429, 2).await?;
+    let observer = proxy.kvctl().command("elect -l to")?;
+    let mut observer = Process::start(observer, cluster.folder(), "observer.log")?;
+    count_pages(&cluster, "Range", 429, 2).await?;
+    fs::remove_file(&switch)?;
+    observer.wait_log("value-start", DEADLINE).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nginx"]
+async fn advice_for_an_error_page_blames_no_member() -> Result<()> {
+    for (status, command, wrong) in [(403, "backup now", "--backup-to"), (503, "doctor", "joins")] {
+        let (_cluster, proxy, switch) = member_behind_nginx(status).await?;
+        fs::write(switch, "")?;
+        let (_, text) = Kvctl::at(&proxy.endpoint()).code_and_text(command)?;
+        ensure!(text.contains(&format!("HTTP {status} ")) && text.contains("proxy"), "{text}");
+        ensure!(!text.contains(wrong), "{text}");
+    }
+    Ok(())
 }

@@ -109,7 +109,7 @@ impl Election<'_> {
 
     /// Follows the values that leaders announce.
     pub fn observe(&self) -> Observer {
-        Observer::new(self.session.client(), self.prefix.clone())
+        Observer::of_prefix(self.session.client(), self.prefix.clone())
     }
 
     /// Waits until the term is over, because the session ended or the key was deleted. Returns at once
@@ -212,6 +212,6 @@ impl Leadership {
     }
 }
 
-fn prefix(name: impl AsRef<[u8]>) -> Bytes {
+pub(super) fn prefix(name: impl AsRef<[u8]>) -> Bytes {
     [name.as_ref(), b"/"].concat().into()
 }

@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::ResponseHeader;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::pb::mvccpb::event::EventType;
 
-use super::wait;
+use super::{election, wait};
 use crate::client::Client;
 use crate::error::Result;
 use crate::services::kv::GetResponse;
@@ -34,7 +34,12 @@ enum Phase {
 }
 
 impl Observer {
-    pub(super) fn new(client: &Client, prefix: Bytes) -> Self {
+    /// Returns an observer of the election with this name. It needs no session, and sends no request.
+    pub fn new(client: &Client, name: impl AsRef<[u8]>) -> Self {
+        Observer::of_prefix(client, election::prefix(name))
+    }
+
+    pub(super) fn of_prefix(client: &Client, prefix: Bytes) -> Self {
         Observer { client: client.clone(), prefix, state: Phase::Looking }
     }
 

@@ -5,13 +5,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_api::error::WireError;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::retry::back_off;
 use crate::services::lease;
 
 /// A lease that is renewed in the background. Clones share it, as do the locks and elections made
@@ -96,7 +97,7 @@ impl Session {
     }
 
     /// Ends the session and revokes the lease, which deletes its keys. The revocation goes on if
-    /// this future is dropped.
+    /// this future is dropped. After a temporary error, it is repeated until the client's request timeout.
     pub async fn close(self) -> Result<()> {
         self.shared.end();
         let lease = self.shared.lease;
@@ -105,12 +106,9 @@ impl Session {
             Duration::ZERO => self.client().clone(),
             ttl => self.client().with_timeout(ttl),
         };
-        match self.shared.runtime.spawn(async move { client.lease_revoke(lease).await }).await {
-            Ok(Err(error)) if is_gone(&error) => Ok(()),
-            Ok(other) => other.map(drop),
-            // The runtime is shutting down. The lease expires.
-            Err(_) => Err(Error::Canceled),
-        }
+        let revocation = revoke(client, lease, self.client().deadline());
+        // The task fails if the runtime is shutting down. The lease then expires.
+        self.shared.runtime.spawn(revocation).await.unwrap_or(Err(Error::Canceled))
     }
 
     /// Returns the client for waiting. A member that is cut off from the majority ends its watches,
@@ -164,8 +162,18 @@ impl Drop for SessionLease {
     }
 }
 
-fn is_gone(error: &Error) -> bool {
-    error.wire() == Some(WireError::RequestedLeaseNotFound)
+/// Revokes a session's lease. Unlike other writes, this is safe to repeat: the session wants the lease gone.
+async fn revoke(client: Client, lease: i64, deadline: Instant) -> Result<()> {
+    let mut failures = 0;
+    loop {
+        match client.lease_revoke(lease).await {
+            Err(error) if error.is_lease_not_found() => return Ok(()),
+            Err(error) if error.is_temporary() && back_off(failures, deadline).await => {
+                failures += 1
+            }
+            result => return result.map(drop),
+        }
+    }
 }
 
 /// The reserved keys of a session.

@@ -35,6 +35,7 @@ pub(crate) async fn backup(
         }
     };
     let report = report.map_err(|error| match error {
+        _ if error.is_error_page() => error.into(),
         Error::Etcd { code: Code::Unimplemented, .. } => {
             Failure::error("this member does not support the command: it needs a newer kvd")
         }

@@ -24,6 +24,8 @@ use crate::failure::{DiagnosisKind, Failure};
 const REFUSING_PEERS_METRIC: &str = "kvd_network_refusing_peers";
 const UNREACHABLE_PEERS_METRIC: &str = "kvd_network_unreachable_peers";
 const TLS_FAILURES_METRIC: &str = "kvd_tls_peer_failing";
+/// Begins the HTTP 503 response of a process that is searching for its cluster.
+const NOT_A_MEMBER_PREFIX: &str = "this process is not a member yet";
 const ASK_ANOTHER_MEMBER_ADVICE: &str =
     "To see the state of the cluster, specify another member with --endpoints.";
 
@@ -227,21 +229,29 @@ async fn leaderless_members(client: &Client) -> Option<Vec<SurvivingMember>> {
 }
 
 /// Finds a process that is searching for its cluster or repairing its store. Such a process answers most HTTP
-/// requests with status 503 and the reason.
+/// requests with status 503 and the reason. Any other page with that status comes from a proxy.
 async fn diagnose_startup_or_repair(client: &Client, endpoint: &str) -> Option<Finding> {
     let (code, body) = client.page(endpoint, "/version").await.ok()?;
     if code != StatusCode::SERVICE_UNAVAILABLE {
         return None;
     }
     let body = String::from_utf8_lossy(&body);
-    let reason = escape::line(body.lines().next()?);
+    let reason = escape::line(body.lines().next().unwrap_or_default());
     let steps = if let Some(refusal) =
         NotServingReason::from_message(&reason).filter(|it| it.is_store_damaged())
     {
         repair_remedy(refusal)
-    } else {
+    } else if reason.starts_with(NOT_A_MEMBER_PREFIX) {
         "The member joins automatically when it finds a cluster with a quorum, or enough members to \
          form a new cluster. `kvctl autopilot status` lists the members it has found."
+    } else {
+        return Some(Finding::new(
+            format!(
+                "{endpoint} answers with HTTP {code}, probably from a proxy that reaches no member"
+            ),
+            "Check that the members are running, and that the proxy can reach them. To examine the \
+             members, specify their own addresses with --endpoints.",
+        ));
     };
     Some(Finding {
         runbook: None,

@@ -34,24 +34,20 @@ pub(crate) async fn run(globals: &Globals, args: &ElectArgs, to: &mut Streams<'_
         }
     };
     let session = Session::open(globals, to).await?;
+    let Some(value) = proposal else {
+        return observe(&session, name, to).await;
+    };
     let lease = Lease::new(&session.client, Lease::TTL_DEFAULT).await?;
     let mut signals = SignalListener::new()?;
     let mut election = Election::new(&lease, bytes(name));
-    let outcome = match proposal {
-        None => observe(&session, &election, &mut signals, to).await,
-        Some(value) => campaign(&session, &lease, &mut election, &mut signals, value, to).await,
-    };
+    let outcome = campaign(&session, &lease, &mut election, &mut signals, value, to).await;
     ownership::revoke_lease(lease).await;
     outcome
 }
 
-async fn observe(
-    session: &Session,
-    election: &Election<'_>,
-    signals: &mut SignalListener,
-    to: &mut Streams<'_>,
-) -> Outcome {
-    let mut observer = election.observe();
+async fn observe(session: &Session, name: &OsString, to: &mut Streams<'_>) -> Outcome {
+    let mut signals = SignalListener::new()?;
+    let mut observer = Observer::new(&session.client, bytes(name));
     loop {
         tokio::select! {
             _ = signals.next() => return Ok(()),

@@ -201,7 +201,7 @@ impl Mirror {
 }
 
 fn is_transient(error: &Error) -> bool {
-    matches!(error, Error::NoConnection { .. }) || error.is_fate_unknown()
+    error.is_temporary() || error.is_fate_unknown()
 }
 
 #[cfg(test)]

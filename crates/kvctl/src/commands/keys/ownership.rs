@@ -31,13 +31,17 @@ pub(super) fn warn_of_failed_release(release: kvd_client::Result<()>) {
     }
 }
 
-/// Revokes the lease. Ignores a failure, because the lease then expires.
+/// Revokes the lease. A failure does not fail the command, because the lease then expires.
 pub(super) async fn revoke_lease(lease: Lease) {
     if lease.is_expired() {
         // Limit the wait, because the cluster may be unreachable. Whatever started kvctl, such as systemd,
         // learns that the lock is lost only when kvctl exits.
         drop(timeout(LEASE_REVOKE_TIMEOUT, lease.close()).await);
-    } else {
-        drop(lease.close().await);
+    } else if let Err(error) = lease.close().await {
+        notify(&format!(
+            "Warning: the lease's revocation was not confirmed ({}). If its key is still in the queue, \
+             others must wait until the lease expires.",
+            describe_cause(&error)
+        ));
     }
 }
