@@ -142,20 +142,19 @@ async fn the_advice_for_generated_certificates_renews_them() -> Result<()> {
 async fn an_audit_log_that_fills_the_disk_is_named_before_and_after_it_loses_lines() -> Result<()> {
     let mut cluster = Cluster::prepare(1, &["--audit-log-level=metadata"])?;
     let data_dir = cluster.members[0].data_dir();
-    let disk = Tmpfs::mount(&data_dir, 400)?;
-    fs::write(data_dir.join("audit.log"), vec![b'\n'; 100 << 20])?;
+    let disk = Tmpfs::mount(&data_dir, 600)?;
+    // The file is sparse, and the disk has no room for it to grow by a tenth.
+    fs::File::create(data_dir.join("audit.log"))?.set_len(5 << 30)?;
     cluster.start_all().await?;
     let member = &cluster.members[0];
-    // The disk's reserve is 100 MiB, and lines are dropped below 150 MiB.
-    disk.leave_free(156)?;
     diagnosis(member, "is about to lose lines").await?;
     disk.leave_free(20)?;
     diagnosis(member, " s ago, because its disk was nearly full").await?;
     fs::rename(data_dir.join("audit.log"), data_dir.join("audit.log.1"))?;
-    diagnosis(member, "its rotated files take 100").await?;
+    diagnosis(member, "its rotated files take 5.0 GiB").await?;
     wait_for_condition(member, "audit_log", "bad").await?;
     fs::remove_file(data_dir.join("audit.log.1"))?;
-    disk.resize(1000)?;
+    disk.resize(1500)?;
     wait::until("a new audit log", DEADLINE, || async {
         member.put("audited", "again").await?;
         ensure!(fs::read_to_string(data_dir.join("audit.log"))?.contains("{\"lost_lines\":"));
