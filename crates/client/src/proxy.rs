@@ -58,8 +58,9 @@ fn check_head(response: Unchecked) -> Checked {
     let has_grpc_status = response.headers().contains_key(Status::GRPC_STATUS);
     let content_type = response.headers().get(CONTENT_TYPE);
     let is_grpc = content_type.is_some_and(|name| name.as_bytes().starts_with(b"application/grpc"));
-    // A gRPC server answers every valid call with 200, so a gRPC status on another page is the proxy's.
-    if status != StatusCode::OK || !(is_grpc || has_grpc_status) {
+    // A gRPC server answers every valid call with 200, so a gRPC status on an error page is the proxy's. A
+    // status in a 204 is meant for the client: that is how nginx is usually told to speak gRPC.
+    if !status.is_success() || !(is_grpc || has_grpc_status) {
         return Err(Interference::Page(status).into());
     }
     Ok(response.map(|body| CheckedBody { body, has_grpc_status }))
@@ -94,6 +95,20 @@ impl HttpBody for CheckedBody {
                 self.has_grpc_status = true;
                 Poll::Ready(frame.map(Ok))
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_grpc_status_is_passed_on_unless_it_comes_with_an_error_page() {
+        for (status, is_passed_on) in [(200, true), (204, true), (429, false), (503, false)] {
+            let response = Response::builder().status(status).header(Status::GRPC_STATUS, "14");
+            let response = response.body(Body::empty()).expect("a response");
+            assert_eq!(check_head(Ok(response)).is_ok(), is_passed_on, "{status}");
         }
     }
 }

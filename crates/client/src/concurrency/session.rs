@@ -163,13 +163,14 @@ impl Drop for SessionLease {
 }
 
 /// Revokes a session's lease. Unlike other writes, this is safe to repeat: the session wants the lease gone.
-async fn revoke(client: Client, lease: i64, deadline: Instant) -> Result<()> {
+async fn revoke(mut client: Client, lease: i64, deadline: Instant) -> Result<()> {
     let mut failures = 0;
     loop {
         match client.lease_revoke(lease).await {
             Err(error) if error.is_lease_not_found() => return Ok(()),
             Err(error) if error.is_temporary() && back_off(failures, deadline).await => {
-                failures += 1
+                failures += 1;
+                client = client.with_timeout(deadline.saturating_duration_since(Instant::now()));
             }
             result => return result.map(drop),
         }

@@ -232,7 +232,7 @@ async fn the_audit_log_leaves_the_reserve_alone_and_counts_its_lost_lines() -> R
     rustix::fs::fallocate(&others, rustix::fs::FallocateFlags::empty(), 0, bytes)?;
     let client = Session::anonymous(member).await?;
     client.put("not-logged", "v").await?;
-    member.wait_log("its disk is nearly full", DEADLINE).await?;
+    member.wait_log("its disk was nearly full", DEADLINE).await?;
     others.set_len(0)?;
     client.put("logged", "v").await?;
     let path = data.join("audit.log");

@@ -56,6 +56,7 @@ async fn observe(session: &Session, name: &OsString, to: &mut Streams<'_>) -> Ou
                     session.printer.get(to, &to_range_response(leader))?;
                     to.out.flush()?;
                 }
+                Err(error @ kvd_client::Error::Login(_)) => return Err(error.into()),
                 Err(error) => {
                     let failure = Failure::from(error);
                     let details = format!("{}\n{}", failure.message, failure.details);
