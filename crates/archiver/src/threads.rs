@@ -3,6 +3,7 @@
 //! They run at a reduced priority, so that compression and encryption do not delay client requests.
 
 use std::io;
+use std::sync::{Arc, Weak};
 
 use kvd_member::resources::{runtime_builder, start_spare_threads};
 use tokio::runtime::{Handle, Runtime};
@@ -14,9 +15,20 @@ const NICENESS: i32 = 5;
 
 /// The threads of the backup. Dropping this stops them without waiting.
 pub(crate) struct Threads {
-    runtime: Option<Runtime>,
+    runtime: Arc<SharedRuntime>,
     /// Cancelled on drop. Blocking work must check it regularly.
     pub(crate) stop: CancellationToken,
+}
+
+/// A runtime that shuts down in the background when its last owner drops it.
+pub(crate) struct SharedRuntime(Option<Runtime>);
+
+impl Drop for SharedRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
 }
 
 impl Threads {
@@ -33,11 +45,18 @@ impl Threads {
             })
             .build()?;
         start_spare_threads(runtime.handle());
-        Ok(Threads { runtime: Some(runtime), stop: CancellationToken::new() })
+        let runtime = Arc::new(SharedRuntime(Some(runtime)));
+        Ok(Threads { runtime, stop: CancellationToken::new() })
     }
 
     pub(crate) fn handle(&self) -> &Handle {
-        self.runtime.as_ref().expect("it is there until the drop").handle()
+        self.runtime.0.as_ref().expect("it is there until the drop").handle()
+    }
+
+    /// Returns a reference that a request upgrades while it runs. Another thread may be polling the request
+    /// when it is cancelled, and its timers would panic if the runtime shut down meanwhile.
+    pub(crate) fn runtime(&self) -> Weak<SharedRuntime> {
+        Arc::downgrade(&self.runtime)
     }
 
     /// Runs `work` on the threads, and propagates its panic to the caller.
@@ -52,11 +71,7 @@ impl Threads {
 
 impl Drop for Threads {
     fn drop(&mut self) {
-        // Cancel the requests to the destination before shutting down, because their timers must not outlive
-        // the runtime.
+        // The runtime shuts down once the cancelled requests to the destination have ended.
         self.stop.cancel();
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_background();
-        }
     }
 }

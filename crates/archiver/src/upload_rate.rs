@@ -5,7 +5,7 @@
 
 use std::fmt;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -15,6 +15,8 @@ use kvd_backup::{Error, Kind, ListedObject, Objects, PageVisitor, Result};
 use kvd_base::token_bucket::TokenBucket;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
+
+use crate::threads::{SharedRuntime, Threads};
 
 /// Makes up for late timers, which would otherwise lower the rate at each step.
 const BURST: Duration = Duration::from_millis(25);
@@ -28,19 +30,21 @@ pub(crate) struct ThrottledStore {
     /// Limits the bytes per second. `None` means no limit.
     token_bucket: Option<Mutex<TokenBucket>>,
     stop: CancellationToken,
+    runtime: Weak<SharedRuntime>,
 }
 
 impl ThrottledStore {
     pub(crate) fn new(
         objects: Arc<dyn Objects>,
         bytes_per_second: u64,
-        stop: CancellationToken,
+        threads: &Threads,
     ) -> ThrottledStore {
         ThrottledStore {
             objects,
             token_bucket: (bytes_per_second > 0)
                 .then(|| Mutex::new(TokenBucket::new(bytes_per_second, BURST))),
-            stop,
+            stop: threads.stop.clone(),
+            runtime: threads.runtime(),
         }
     }
 
@@ -70,6 +74,7 @@ impl ThrottledStore {
         request: impl Future<Output = Result<T>> + Send + 'a,
     ) -> BoxFuture<'a, Result<T>> {
         async move {
+            let _runtime = self.runtime.upgrade();
             tokio::select! {
                 biased;
                 () = self.stop.cancelled() => Err(Error::Store {

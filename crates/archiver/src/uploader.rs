@@ -97,7 +97,7 @@ impl Uploader {
         let bytes_per_second = settings.rate;
         Uploader {
             repository: repository.wrap_objects(|objects| {
-                Arc::new(ThrottledStore::new(objects, bytes_per_second, stop.clone()))
+                Arc::new(ThrottledStore::new(objects, bytes_per_second, threads))
             }),
             member: Arc::clone(&backup.member),
             backup,
