@@ -30,7 +30,7 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 
 type Leases = LeaseClient<Channel>;
 
-/// What happens to the batches in flight.
+/// The fault that hits the batches in flight.
 #[derive(Clone, Copy, Debug)]
 enum Mishap {
     Delay,

@@ -13,7 +13,7 @@ use std::process::{Command, Output};
 /// library's.
 pub const IN_ENGINES: [&str; 3] = ["/redb-", "/sled-", "/rustc/"];
 
-/// How a panic begins in kvd's JSON, console and plain logs, and in Rust's own reports.
+/// The texts that begin a panic in kvd's JSON, console and plain logs, and in Rust's own reports.
 const MARKS: [&str; 5] = [
     "\"msg\":\"panic: ",
     "\tpanic: ",

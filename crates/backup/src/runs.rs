@@ -9,7 +9,7 @@
 //!  full ◄─ delta ◄─ [              run              ] ◄─ delta     (lost) ◄─ delta
 //! ```
 //!
-//! Whatever an audit looks for stays unfolded, together with its neighbours: full backups, gaps, branches,
+//! The segments that an audit checks stay unfolded, as do their neighbours: full backups, gaps, branches,
 //! missing chunks, damage marks, and changes of the key or the clock. Audits and the decision what expires
 //! are therefore the same as with every delta in memory. To read or delete a run, its part of the
 //! destination is listed again.

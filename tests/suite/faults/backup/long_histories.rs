@@ -34,7 +34,7 @@ const KEY: &str = "beat";
 /// The most memory that a longer history may cost.
 const GROWTH_MIB_MAX: u64 = 32;
 
-/// Whether the member also verifies its backup, which reads thousands of objects.
+/// Selects whether the member also verifies its backup, which reads thousands of objects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Verification {
     On,

@@ -20,7 +20,7 @@ use crate::commands::outage::notify;
 use crate::failure::Failure;
 use crate::revisions::Revisions;
 
-/// How long an interrupted command waits for the responses to its last writes.
+/// The time for which an interrupted command waits for the responses to its last writes.
 const INTERRUPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A longer list is saved to a file, because it would fill the screen and may exceed the size of an argument.
 const PRINTED_LIST_BYTES_MAX: usize = 1000;

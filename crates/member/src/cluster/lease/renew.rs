@@ -121,7 +121,7 @@ fn out_of_time(raft: &RaftView) -> Error {
     }
 }
 
-/// What [`renew_here`] does if the lease is unknown, expired or checkpointed, and so must wait for the log.
+/// The behaviour of [`renew_here`] for an unknown, expired or checkpointed lease, which needs the log.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum WhenSlow {
     Wait,
