@@ -20,9 +20,9 @@ from measure import PARTS, ROOT
 SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
 NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
 SURGES = {"puts": "surge", "gets": "surge-get"}
-PAGES = ["README.md", "docs/benchmarks.md", "docs/production.md"]
+PAGES = ["README.md", "docs/benchmarks.md", "docs/sizing.md"]
 MIB = 1 << 20
-# The CPU rule of docs/production.md: 0.2 cores for 1,000 clients.
+# The CPU rule of docs/sizing.md: 0.2 cores for 1,000 clients.
 RECOMMENDED_CLIENTS_PER_CORE = 5000
 # These parts may lack their results, in which case the pages say so.
 OPTIONAL_PARTS = ["go-3000", "go-per-core"]
@@ -214,7 +214,7 @@ def surviving_load() -> int:
         safe_runs, _ = split_at_limit(select("go-per-core", "runs", server="kvd", login="password"))
         return int(safe_runs[0]["clients_per_core"])
     if any(run["lost_leases"] for run in select("go-500", "runs")):
-        sys.exit("benches/results/go-500.json has lost leases with the recommended CPU: correct docs/production.md")
+        sys.exit("benches/results/go-500.json has lost leases with the recommended CPU: correct docs/sizing.md")
     return RECOMMENDED_CLIENTS_PER_CORE
 
 
@@ -242,7 +242,7 @@ def go_per_core() -> str:
 
 def go_fleet() -> str:
     runs = select("go-500", "runs")
-    text = (f"With the [recommended CPU](production.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
+    text = (f"With the [recommended CPU](sizing.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
             f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}).")
     if is_measured("go-3000"):
         peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)

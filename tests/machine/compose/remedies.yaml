@@ -1,4 +1,4 @@
-# What the errors and docs/install.md advise for swapped.yaml. The services without a user get the manual's chown.
+# What the errors and docs/migration.md advise for swapped.yaml. The services without a user get the manual's chown.
 services:
   etcd:
     environment: {ETCD_DATA_DIR: /bitnami/etcd/data}

@@ -17,7 +17,7 @@ use kvd_tests::{printed, programs};
 
 const CONFIG: &str = include_str!("../../../../deploy/linux/cluster.yaml");
 const BACKUP: &str = include_str!("../../../../docs/backup.md");
-const OPERATIONS: &str = include_str!("../../../../docs/operations.md");
+const MIGRATION: &str = include_str!("../../../../docs/migration.md");
 const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 const SNAPSHOT_RESTORE: &str = "Restore a cluster from a snapshot";
 const FILL: &str = "kvctl put app/color blue; kvctl user add root:pw; kvctl auth enable";
@@ -293,7 +293,7 @@ async fn a_stopped_etcd_is_migrated() -> Result<()> {
     let mut machines = Machines::prepare(1)?;
     machines.set(0, "initial-cluster: kvd1=http://10.0.0.1:2380")?;
     copy_dir(&etcd.members[0].data_dir(), &machines.path(0, "etcd"))?;
-    let [migrate] = blocks(OPERATIONS, "Move from etcd")?;
+    let [migrate] = blocks(MIGRATION, "Move from a stopped etcd")?;
     let advice = machines.run(0, migrate)?;
     machines.retry(printed::command(&advice, "kvctl upgrade finalize")?).await?;
     machines.check().await

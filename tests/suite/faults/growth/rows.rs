@@ -28,7 +28,7 @@ const fn stored(name: &'static str, data: Data, mib: u64) -> Row {
     Row { name, growth: Growth::Stored(data), mib }
 }
 
-/// `kib_each` is the memory that `docs/production.md` recommends.
+/// `kib_each` is the memory that `docs/sizing.md` recommends.
 const fn unlimited(name: &'static str, held: Held, count: u64, kib_each: u64) -> Row {
     Row { name, growth: Growth::Unlimited { held, count }, mib: BASE_MIB + count * kib_each / 1024 }
 }
