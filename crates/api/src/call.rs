@@ -1,13 +1,13 @@
 //! A gRPC call's client, its deadline and the framing of its messages.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 /// The address and TLS identity of a connection's client. `kvd` adds this to the extensions of every HTTP
 /// request that it accepts, where services read it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The client's address; `None` on a Unix socket.
     pub address: Option<SocketAddr>,
@@ -24,8 +24,6 @@ pub struct PeerInfo {
     pub logs_in_by_certificate: bool,
     /// Size up to which the gateway needs a watch response in one piece, in bytes.
     pub joined_bytes_max: usize,
-    /// Set by the gateway if it can drop a reply after converting it.
-    pub reply_memory: Option<Arc<ReplyMemory>>,
     /// A sequence number that distinguishes connections without an address, such as those on a Unix socket.
     pub serial: u32,
 }
@@ -35,29 +33,6 @@ impl PeerInfo {
     pub fn for_new_connection(address: Option<SocketAddr>) -> PeerInfo {
         static SERIAL: AtomicU32 = AtomicU32::new(1);
         PeerInfo { address, serial: SERIAL.fetch_add(1, Ordering::Relaxed), ..PeerInfo::default() }
-    }
-}
-
-/// A memory reservation that its holder can reduce.
-pub trait Shrinkable: Send + Sync {
-    /// Releases all but `bytes`. A smaller reservation stays as it is.
-    fn shrink(&self, bytes: u64);
-}
-
-/// Lets the gateway keep the reservation of a call's latest reply without keeping the reply. The reference is
-/// weak, so a reservation that the gateway does not take ends with its reply.
-#[derive(Debug, Default)]
-pub struct ReplyMemory(Mutex<Option<Weak<dyn Shrinkable>>>);
-
-impl ReplyMemory {
-    /// Offers the reservation of the reply that the gateway receives next.
-    pub fn offer(&self, reservation: &Arc<dyn Shrinkable>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::downgrade(reservation));
-    }
-
-    /// Returns the reservation of the reply just received, or `None` if none was offered.
-    pub fn take(&self) -> Option<Arc<dyn Shrinkable>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()?.upgrade()
     }
 }
 

@@ -145,16 +145,9 @@ impl Gateway {
         Ok(response)
     }
 
-    /// Like [`Gateway::open`], for an RPC whose replies become lines.
-    fn open_stream(&self, mut request: Request) -> (Parts, Transcoder, JsonRequestReader) {
-        let peer = request.extensions_mut().get_or_insert_default::<PeerInfo>();
-        peer.reply_memory = Some(Arc::default());
-        self.open(request)
-    }
-
     /// Handles an RPC with one request and a stream of replies.
     async fn server_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (parts, transcoder, body) = self.open_stream(request);
+        let (parts, transcoder, body) = self.open(request);
         let message = transcoder.decode(&rpc.input, body.read_all().await?).await?;
         let replies = self.call(rpc, &parts, call::single_message(message)).await;
         Ok(stream::respond(transcoder, Transport::of(&parts), rpc.output.clone(), replies).await)
@@ -162,7 +155,7 @@ impl Gateway {
 
     /// Handles an RPC with a stream of requests and a stream of replies.
     async fn bidi_stream(&self, rpc: &Rpc, request: Request) -> Result<Response> {
-        let (mut parts, transcoder, mut requests) = self.open_stream(request);
+        let (mut parts, transcoder, mut requests) = self.open(request);
         let transport = Transport::of(&parts);
         parts.extensions.get_or_insert_default::<PeerInfo>().joined_bytes_max =
             self.joined_bytes_max(transport);

@@ -74,8 +74,8 @@ impl Transcoder {
         Ok(message)
     }
 
-    /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The message's memory
-    /// reservation also covers the JSON, so the result takes it over, or else keeps the message alive.
+    /// Converts a `message` of type `output` to JSON, wrapped in `before` and `after`. The result keeps the
+    /// message alive, because the message's memory reservation also covers the JSON.
     ///
     /// Fails with [`Error::BadReply`].
     pub(crate) async fn encode(
@@ -85,19 +85,12 @@ impl Transcoder {
         [before, after]: [&'static str; 2],
     ) -> Result<Bytes> {
         let output = output.clone();
-        let reservation = self.peer.reply_memory.as_ref().and_then(|memory| memory.take());
         self.convert(message, move |message| {
             let mut text = Vec::with_capacity(message.len() * 2 + 16);
             text.extend_from_slice(before.as_bytes());
             json::long::encode(&output, message.clone(), &mut text)?;
             text.extend_from_slice(after.as_bytes());
-            let Some(reservation) = reservation else {
-                return Ok(attach_guard(text, message));
-            };
-            drop(message);
-            // The spare capacity counts too: the allocator does not shrink a block by less than half.
-            reservation.shrink(text.capacity() as u64);
-            Ok(attach_guard(text, reservation))
+            Ok(attach_guard(text, message))
         })
         .await?
     }

@@ -21,7 +21,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvd_api::call::{PeerInfo, Shrinkable};
 use kvd_api::error::answer_exceeds_memory;
 use kvd_api::unread::attach_guard;
 use kvd_mvcc::RangeSize;
@@ -410,45 +409,20 @@ impl Reservation {
     pub fn attach(self, bytes: impl Into<Bytes>) -> Bytes {
         attach_guard(bytes, self)
     }
-
-    /// Like [`Reservation::attach`], for the next reply to `peer`. The gateway may take the reservation over.
-    pub fn attach_to_reply(self, peer: &PeerInfo, reply: impl Into<Bytes>) -> Bytes {
-        let Some(reply_memory) = &peer.reply_memory else {
-            return self.attach(reply);
-        };
-        let reservation: Arc<dyn Shrinkable> = Arc::new(SharedReservation(Mutex::new(self)));
-        reply_memory.offer(&reservation);
-        attach_guard(reply, reservation)
-    }
-
-    /// Releases all but `bytes`.
-    fn shrink(&mut self, bytes: u64) {
-        let released = self.bytes.saturating_sub(bytes);
-        self.bytes -= released;
-        let mut state = self.budget.state.lock();
-        state.reserved -= released;
-        for account in &self.accounts {
-            match state.accounts.get_mut(account) {
-                Some(balance) if *balance > released => *balance -= released,
-                _ => drop(state.accounts.remove(account)),
-            }
-        }
-        drop(state);
-        self.budget.freed.notify_waiters();
-    }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.shrink(0);
-    }
-}
-
-struct SharedReservation(Mutex<Reservation>);
-
-impl Shrinkable for SharedReservation {
-    fn shrink(&self, bytes: u64) {
-        self.0.lock().shrink(bytes);
+        let mut state = self.budget.state.lock();
+        state.reserved -= self.bytes;
+        for account in self.accounts.drain(..) {
+            match state.accounts.get_mut(&account) {
+                Some(balance) if *balance > self.bytes => *balance -= self.bytes,
+                _ => drop(state.accounts.remove(&account)),
+            }
+        }
+        drop(state);
+        self.budget.freed.notify_waiters();
     }
 }
 
@@ -463,25 +437,13 @@ mod tests {
     }
 
     #[test]
-    fn a_line_shrinks_its_reservation_and_uses_only_its_own_overdraft() {
+    fn a_line_uses_only_its_own_overdraft() {
         let budget = Budget::new(1000, 1 << 30, || Some(2000));
         let reserve = |client, kind| budget.try_reserve(ClientId::of(client, 0), kind, 8 << 20);
-        let memory = Arc::default();
-        let peer = PeerInfo { reply_memory: Some(Arc::clone(&memory)), ..PeerInfo::default() };
-        let reply = reserve(1, Purpose::Line).expect("is first").attach_to_reply(&peer, "reply");
-        let long_line = reserve(1, Purpose::LongLine).expect("is first");
+        let _line = reserve(1, Purpose::Line).expect("is first");
+        let _long_line = reserve(1, Purpose::LongLine).expect("is first");
         assert!(reserve(2, Purpose::Line).is_none() && reserve(2, Purpose::LongLine).is_none());
         assert!(reserve(2, Purpose::Events).is_some() && reserve(2, Purpose::List).is_some());
-
-        let line = memory.take().expect("the reply is alive");
-        drop((reply, long_line));
-        line.shrink(3 << 20);
-        line.shrink(5 << 20);
-        assert_eq!(budget.reserved(), 3 << 20);
-        drop(reserve(2, Purpose::Line).expect("has room").attach_to_reply(&peer, "reply"));
-        assert!(memory.take().is_none());
-        drop(line);
-        assert!(budget.reserved() == 0 && budget.state.lock().accounts.is_empty());
     }
 
     #[tokio::test(start_paused = true)]

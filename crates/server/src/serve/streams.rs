@@ -145,12 +145,10 @@ where
         pass: Box::new(move |opening, messages| -> Passing {
             let resources = opening.host.member.budget.reclaimer.for_client(&opening.peer);
             let holds_memory = opening.head.rpc.path == RANGE_STREAM;
-            let peer = opening.peer.clone();
             let requests = opening.decode(messages);
             let pending_replies = open(opening, requests);
             Box::pin(async move {
-                let replies =
-                    pending_replies.await?.map_ok(move |(reply, _)| for_gateway(&peer, reply));
+                let replies = pending_replies.await?.map_ok(|(reply, _)| for_gateway(reply));
                 let replies = replies.try_flatten().boxed();
                 if !holds_memory {
                     return Ok(replies);
@@ -163,11 +161,11 @@ where
 
 /// Encodes a reply for the HTTP gateway. A small or joined reply is one item. Any other is a series of
 /// partial messages, with a [marker](SPLIT_RESPONSE_MARKER) before and after them.
-fn for_gateway<M: Message>(peer: &PeerInfo, reply: Payload<M>) -> Replies<Bytes> {
+fn for_gateway<M: Message>(reply: Payload<M>) -> Replies<Bytes> {
     match reply {
         Payload::Whole(message, None) => one(message.encode_to_vec().into()),
         Payload::Whole(message, Some(reservation)) => {
-            one(reservation.attach_to_reply(peer, message.encode_to_vec()))
+            one(reservation.attach(message.encode_to_vec()))
         }
         Payload::Long(pieces) => stream::once(mark_if_split(pieces)).try_flatten().boxed(),
     }

@@ -81,10 +81,7 @@ where
             return head.chain(encode(PieceMemory::Separate)).boxed();
         };
         let pieces = head.chain(encode(PieceMemory::Covered));
-        let whole = async move {
-            let whole = Pieces::new(length, pieces, None)?.whole().await?;
-            Ok(reservation.attach_to_reply(&call.peer, whole))
-        };
+        let whole = async move { Pieces::new(length, pieces, Some(reservation))?.whole().await };
         stream::once(whole).boxed()
     };
     Pieces::new(length, stream::once(pieces).flatten(), None).map(Payload::Long)
