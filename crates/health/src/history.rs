@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use kvd_api::health::{Condition, member_name};
 use kvd_api::pb::etcdserverpb::Member;
 use kvd_api::pb::kvdpb::Observations;
+use kvd_os::cgroup::CpuLimit;
 
 use crate::{links, stability};
 
@@ -119,24 +120,9 @@ fn last_seen(now: Instant, at: Instant) -> String {
     if age > BURST_MAX { format!(" (last seen {} s ago)", age.as_secs()) } else { String::new() }
 }
 
-/// A reading of the cgroup that limits a member's CPU time. The counters are cumulative.
-#[derive(Clone, Copy, Debug)]
-pub struct Throttling {
-    /// The CPU time that the cgroup may use in each period.
-    pub quota: Duration,
-    /// The length of a period.
-    pub period: Duration,
-    /// Number of periods in which the cgroup ran.
-    pub periods: u64,
-    /// Number of periods in which it used up its quota.
-    pub throttled_periods: u64,
-}
-
-impl Throttling {
-    fn is_mostly_throttled_since(&self, earlier: &Throttling) -> bool {
-        let throttled = self.throttled_periods.saturating_sub(earlier.throttled_periods);
-        throttled > self.periods.saturating_sub(earlier.periods) / 2
-    }
+fn is_mostly_throttled_between(earlier: &CpuLimit, later: &CpuLimit) -> bool {
+    let throttled = later.throttled_periods.saturating_sub(earlier.throttled_periods);
+    throttled > later.periods.saturating_sub(earlier.periods) / 2
 }
 
 #[derive(Default)]
@@ -152,7 +138,7 @@ pub struct History {
     syncs: Series<SlowShare>,
     links: BTreeMap<u64, LinkHistory>,
     pauses: Series<Duration>,
-    throttling: Series<Throttling>,
+    throttling: Series<CpuLimit>,
     /// Number of crashes that preceded this start in quick succession.
     pub crashes: u32,
     /// The client connections that are open, and their limit. `None` until they have been counted.
@@ -203,14 +189,14 @@ impl History {
     }
 
     /// Records a reading of the CPU limit, or `None` if there is no limit. A changed limit starts afresh.
-    pub fn record_throttling(&mut self, now: Instant, reading: Option<Throttling>) {
+    pub fn record_throttling(&mut self, now: Instant, reading: Option<CpuLimit>) {
         let last_quota = self.throttling.0.back().map(|(_, it)| it.quota);
         if last_quota != reading.map(|it| it.quota) {
             self.throttling.0.clear();
         }
         if let Some(reading) = reading {
             if let Some(&(since, previous)) = self.throttling.0.back()
-                && reading.is_mostly_throttled_since(&previous)
+                && is_mostly_throttled_between(&previous, &reading)
             {
                 // The limit explains these pauses.
                 self.pauses.0.retain(|(at, _)| *at < since);
@@ -289,7 +275,7 @@ impl History {
         let periods = last.periods.saturating_sub(first.periods);
         let throttled = last.throttled_periods.saturating_sub(first.throttled_periods);
         let is_persistent = last.period.as_secs_f64() * throttled as f64 >= BURST_MAX.as_secs_f64();
-        let cause = (is_persistent && last.is_mostly_throttled_since(first)).then(|| {
+        let cause = (is_persistent && is_mostly_throttled_between(first, last)).then(|| {
             format!(
                 "{name} is throttled by its CPU limit of {:.0}m: it reached the limit in {} % of the \
                  periods of the last minute",

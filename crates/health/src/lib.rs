@@ -27,7 +27,7 @@ mod view;
 pub use figures::{Figures, PAUSING_FENCE, WATCH_LAG, fence};
 pub use findings::{BACKUP_WAIT, Finding, Judgement, judge};
 pub use flood::operator_caveat;
-pub use history::{History, Throttling};
+pub use history::History;
 pub use load::{Load, LoadRow};
 pub use quorum::{ASK_ANOTHER_MEMBER, RECOVERY_RUNBOOK, initial_cluster, repair_remedy};
 pub use refusals::refused_member;

@@ -4,14 +4,13 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use kvd_base::amounts::counted;
+use kvd_base::clock::CLOCK_SKEW_SECONDS_MAX;
 use kvd_base::urls::Url;
 
 use crate::{ClusterView, Finding, MemberView, differences};
 
 /// Time after its start for which a learner is taken to be part of ongoing maintenance.
 const PROMOTION_WAIT: Duration = Duration::from_secs(30);
-/// Seconds by which a revision may be dated ahead of all clocks.
-const FUTURE_SECONDS_MAX: i64 = 10;
 
 /// Finds a learner that has caught up, and whose vote would let the cluster survive one more failure.
 pub(crate) fn forgotten_learner(view: &ClusterView) -> Option<Finding> {
@@ -71,7 +70,7 @@ pub(crate) fn future_revisions(view: &ClusterView) -> Option<String> {
         seconds @ ..172_800 => counted((seconds + 1800) / 3600, "hour"),
         seconds => counted(seconds / 86_400, "day"),
     };
-    (ahead > FUTURE_SECONDS_MAX).then(|| {
+    (ahead > CLOCK_SKEW_SECONDS_MAX).then(|| {
         format!(
             "the newest revisions are dated {distance} in the future, because a member's clock was or is wrong. \
              Until that time has passed, specify revisions instead of times when you undo or restore"

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 use std::{fs, io};
 
 use kvd_base::clock::unix_seconds;
-use kvd_health::Throttling;
 use kvd_net::serve::limits::ConnectionPermits;
 use kvd_os::cgroup::CpuLimit;
 use kvd_telemetry::metrics::Metrics;
@@ -58,14 +57,9 @@ pub(crate) async fn sample(metrics: Arc<Metrics>, connections: ConnectionPermits
     let mut ticks = kvd_raft::ticks::ticks(SAMPLE_INTERVAL);
     loop {
         ticks.tick().await;
-        let throttling = CpuLimit::of_this_process().map(|it| Throttling {
-            quota: it.quota,
-            period: it.period,
-            periods: it.periods,
-            throttled_periods: it.throttled_periods,
-        });
+        let cpu_limit = CpuLimit::of_this_process();
         let mut recent = metrics.recent.lock();
-        recent.record_throttling(Instant::now(), throttling);
+        recent.record_throttling(Instant::now(), cpu_limit);
         recent.connections = Some((limit.saturating_sub(connections.available_permits()), limit));
     }
 }

@@ -201,7 +201,7 @@ fn a_cpu_limit_is_a_fault_if_it_throttles_most_periods_of_a_minute() {
     ] {
         let mut member = Observer::new(1);
         let mut reading =
-            Throttling { quota: ms(20), period: ms(100), periods: 7000, throttled_periods: 6000 };
+            CpuLimit { quota: ms(20), period: ms(100), periods: 7000, throttled_periods: 6000 };
         for percent in percents {
             member.now += ms(5000);
             reading.periods += 50;

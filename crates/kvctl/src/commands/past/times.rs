@@ -6,7 +6,7 @@
 
 use chrono::{DateTime, Local, Utc};
 use kvd_backup::TIME_FORMS;
-use kvd_base::clock::unix_seconds;
+use kvd_base::clock::{CLOCK_SKEW_SECONDS_MAX, unix_seconds};
 use kvd_client::{Client, Error, GetOptions};
 
 use super::replay::{key_or_prefix_span, read_past_events};
@@ -17,8 +17,6 @@ use crate::failure::Failure;
 const EMPTY_STORE_REVISION: i64 = 1;
 /// The text shown when the user asks for a time before the server's oldest retained revision.
 const TIME_BEFORE_HISTORY_MESSAGE: &str = "the history begins later";
-/// A recorded time may be this many seconds ahead of this machine's clock.
-const CLOCK_SKEW_SECONDS_MAX: i64 = 10;
 
 /// Sorted `(revision, Unix time in seconds)` pairs that say when revisions were written. kvd keeps one-second
 /// resolution for a day. etcd records no such times, so the list is empty for etcd.
