@@ -5,7 +5,7 @@ import { h, table } from './dom.js';
 export const title = 'Runbooks';
 
 /** The pages that the member serves. */
-export const PAGES = ['runbooks', 'autopilot', 'backup', 'cluster', 'data-corruption', 'kubernetes', 'migration', 'mirror', 'operations', 'production', 'multi-tenancy', 'tls'];
+export const PAGES = ['runbooks', 'autopilot', 'backup', 'cluster', 'data-corruption', 'kubernetes', 'migration', 'mirror', 'operations', 'production', 'sizing', 'multi-tenancy', 'tls'];
 /** A block of code, a heading, a table, or a paragraph or item with the lines that continue it. */
 const BLOCK = /^ *```[^]*?```|^#.*|(?:^\|.*\n)+|^.+(?:\n(?! *(?:```|- |\d+\. )).+)*/gm;
 const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\*\w[^*`]*\*|\[[^\]]+\]\([^)]+\))/;

@@ -77,6 +77,7 @@ pub(crate) const RUNBOOKS: &[Asset] = &[
     asset!("mirror.md", TEXT, "../../../docs/mirror.md"),
     asset!("operations.md", TEXT, "../../../docs/operations.md"),
     asset!("production.md", TEXT, "../../../docs/production.md"),
+    asset!("sizing.md", TEXT, "../../../docs/sizing.md"),
     asset!("multi-tenancy.md", TEXT, "../../../docs/multi-tenancy.md"),
     asset!("tls.md", TEXT, "../../../docs/tls.md"),
 ];

@@ -1,7 +1,7 @@
 //! Derives the member's threads, concurrent jobs and connections from its machine, once at startup.
 //!
 //! Every busy thread holds buffers and allocator pages, so memory limits how many CPUs a member can use. A
-//! small member on a large node thus behaves as it does on two CPUs. `docs/production.md` has the table.
+//! small member on a large node thus behaves as it does on two CPUs. `docs/sizing.md` has the table.
 
 use std::sync::OnceLock;
 
