@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
 use crate::member::Member;
-use crate::wait::DEADLINE;
+use crate::wait::LONG_DEADLINE;
 
 /// The first byte of a WebSocket frame that holds a whole text message.
 const WHOLE_TEXT: u8 = 0x81;
@@ -52,7 +52,10 @@ impl JsonStream {
         socket.write_all(head.as_bytes()).await?;
         let mut response = String::new();
         while !response.ends_with("\r\n\r\n") {
-            ensure!(timeout(DEADLINE, socket.read_line(&mut response)).await?? > 0, "{response}");
+            ensure!(
+                timeout(LONG_DEADLINE, socket.read_line(&mut response)).await?? > 0,
+                "{response}"
+            );
         }
         if protocol == Protocol::WebSocket {
             // A 16-bit length follows, and a mask of zeros.
@@ -65,23 +68,23 @@ impl JsonStream {
 
     /// Returns the next chunk or frame.
     pub async fn next(&mut self) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; timeout(DEADLINE, self.read_length()).await??];
-        timeout(DEADLINE, self.socket.read_exact(&mut bytes)).await??;
+        let mut bytes = vec![0; timeout(LONG_DEADLINE, self.read_length()).await??];
+        timeout(LONG_DEADLINE, self.socket.read_exact(&mut bytes)).await??;
         self.read_end().await?;
         Ok(bytes)
     }
 
     /// Waits until the next chunk or frame has begun to arrive.
     pub async fn wait_for_data(&mut self) -> Result<()> {
-        timeout(DEADLINE, self.socket.fill_buf()).await??;
+        timeout(LONG_DEADLINE, self.socket.fill_buf()).await??;
         Ok(())
     }
 
     /// Like [`Self::next`], at a steady rate.
     pub async fn next_slowly(&mut self, bytes_per_second: usize) -> Result<Vec<u8>> {
-        let mut bytes = vec![0; timeout(DEADLINE, self.read_length()).await??];
+        let mut bytes = vec![0; timeout(LONG_DEADLINE, self.read_length()).await??];
         for part in bytes.chunks_mut(bytes_per_second / 10) {
-            timeout(DEADLINE, self.socket.read_exact(part)).await??;
+            timeout(LONG_DEADLINE, self.socket.read_exact(part)).await??;
             sleep(Duration::from_millis(100)).await;
         }
         self.read_end().await?;

@@ -264,6 +264,9 @@ impl Member {
         ensure!(self.child.is_none(), "{} runs already", self.name);
         self.starts += 1;
         let log = self.logs.create(&self.log_path())?;
+        if self.program.is_some() {
+            self.logs.mark_earlier_release();
+        }
         let mut words = self.under.iter().map(Into::into).collect::<Vec<_>>();
         let program = self.program.clone().map_or_else(|| binary("kvd"), Ok)?;
         words.push(program.into_os_string());

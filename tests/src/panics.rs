@@ -13,6 +13,9 @@ use std::process::{Command, Output};
 /// library's.
 pub const IN_ENGINES: [&str; 3] = ["/redb-", "/sled-", "/rustc/"];
 
+/// The panic of 0.9.0 and earlier releases if they stop during a backup upload.
+const IN_EARLIER_RELEASES: &str = "A Tokio 1.x context was found, but it is being shutdown";
+
 /// The texts that begin a panic in kvd's JSON, console and plain logs, and in Rust's own reports.
 const MARKS: [&str; 5] = [
     "\"msg\":\"panic: ",
@@ -86,6 +89,7 @@ pub struct CheckedLogs {
     allowed: Vec<String>,
     /// The latest log. It stays open, because a test may remove its folder first.
     latest: Option<File>,
+    is_latest_of_earlier_release: bool,
     report: String,
 }
 
@@ -93,7 +97,13 @@ impl CheckedLogs {
     /// Prepares the logs of the program `name`.
     pub fn new(name: &str) -> CheckedLogs {
         let name = name.to_owned();
-        CheckedLogs { name, allowed: Vec::new(), latest: None, report: String::new() }
+        CheckedLogs {
+            name,
+            allowed: Vec::new(),
+            latest: None,
+            is_latest_of_earlier_release: false,
+            report: String::new(),
+        }
     }
 
     /// Accepts a panic if its line contains one of `texts`. Does not apply to the logs before the latest.
@@ -113,11 +123,20 @@ impl CheckedLogs {
         Ok(log)
     }
 
+    /// Accepts the known panic of earlier releases, in the latest log only.
+    pub fn mark_earlier_release(&mut self) {
+        self.is_latest_of_earlier_release = true;
+    }
+
     fn read_latest(&mut self) -> io::Result<()> {
+        let mut allowed = self.allowed.clone();
+        if std::mem::take(&mut self.is_latest_of_earlier_release) {
+            allowed.push(IN_EARLIER_RELEASES.to_owned());
+        }
         if let Some(mut log) = self.latest.take() {
             let mut bytes = Vec::new();
             log.read_to_end(&mut bytes)?;
-            self.report += &report(&String::from_utf8_lossy(&bytes), &self.allowed);
+            self.report += &report(&String::from_utf8_lossy(&bytes), &allowed);
         }
         Ok(())
     }

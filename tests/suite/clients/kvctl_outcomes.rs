@@ -21,7 +21,7 @@ async fn only_a_write_without_an_answer_is_reported_as_uncertain() -> Result<()>
     let mut lock = shell.spawn("kvctl lock --command-timeout=3s job sh gate", "lock")?;
     edit.wait_log("waiting", DEADLINE).await?;
     lock.wait_log("waiting", DEADLINE).await?;
-    shell.0.members[1].signal(Signal::STOP)?;
+    shell.0.members[1].pause()?;
     shell.run("touch stopped")?;
     let mut commands = Vec::new();
     for (line, is_write) in [

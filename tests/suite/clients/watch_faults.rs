@@ -124,7 +124,7 @@ async fn leave_behind(
     follower: &Member,
     meanwhile: impl Future<Output = Result<()>>,
 ) -> Result<()> {
-    follower.signal(Signal::STOP)?;
+    follower.pause()?;
     for _ in 0..24 {
         let put = PutRequest {
             key: Bytes::from_static(b"large"),

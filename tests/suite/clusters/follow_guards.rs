@@ -10,7 +10,6 @@ use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::copy_dir;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, printed};
-use rustix::process::Signal;
 
 use super::follow::{TAKE_OVER, client, follow, wait_phase};
 
@@ -157,7 +156,7 @@ async fn a_source_cluster_that_is_only_slow_does_not_count_as_stopped() -> Resul
     let (mut source, cluster) = pair().await?;
     Kvctl::of_cluster(&cluster)?.succeed(TAKE_OVER)?;
     let new = client(&cluster)?.with_timeout(DEADLINE);
-    source.members[0].signal(Signal::STOP)?;
+    source.members[0].pause()?;
     let refusal = new.finish_follow().await;
     ensure!(refusal.is_err_and(|it| it.to_string().contains("does not answer")));
     source.members[0].kill()?;

@@ -18,7 +18,6 @@ use kvd_tests::requests::{self, put};
 use kvd_tests::require;
 use kvd_tests::wait;
 use kvd_tests::workload::{Histories, Options, SHORT_TIMEOUT, Workload, read_back, verify};
-use rustix::process::Signal;
 use tonic::{Code, Status};
 
 use crate::writers::Writers;
@@ -378,7 +377,7 @@ async fn a_member_joins_although_the_first_of_the_others_is_silent() -> Result<(
     cluster.members.sort_by_key(Member::peer_url);
     start_first_three(&mut cluster).await?;
     add(&cluster.members[1], &cluster.members[3].peer_url(), true).await?;
-    cluster.members[0].signal(Signal::STOP)?;
+    cluster.members[0].pause()?;
     let all = names(&cluster.members);
     let newcomer = &mut cluster.members[3];
     newcomer.add_arguments(&["--initial-cluster-state", "existing"]);

@@ -149,7 +149,7 @@ async fn a_stalled_transfer_gives_way_before_the_store_is_full() -> Result<()> {
     let receiver = &cluster.members[(leader + 1) % 3];
     let transfers = || sender.log().matches("sending a snapshot\"").count();
     let earlier = transfers();
-    receiver.signal(Signal::STOP)?;
+    receiver.pause()?;
     wait::until("a transfer", DEADLINE, || async {
         sender.cut_log(DEADLINE).await?;
         ensure!(transfers() > earlier, "{}", sender.log());

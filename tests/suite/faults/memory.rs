@@ -75,7 +75,7 @@ async fn a_v2_write_reserves_memory_for_the_previous_value_before_it_is_applied(
     wait_reserved(0..VALUE_BYTES).await?;
 
     // The deletion cannot be committed while the follower is paused.
-    follower.signal(Signal::STOP)?;
+    follower.pause()?;
     let deletion = tokio::task::spawn_blocking(move || http::request(&address, "DELETE", PATH, ""));
     wait_reserved(VALUE_BYTES..usize::MAX).await?;
     follower.signal(Signal::CONT)?;

@@ -35,7 +35,7 @@ async fn a_leader_that_was_paused_never_answers_a_read_with_what_is_old() -> Res
         let new = format!("new{round}");
         put_soon(&cluster, leader, put("k", &old)).await?;
         let kv = cluster.members[leader].kv().await?;
-        cluster.members[leader].signal(Signal::STOP)?;
+        cluster.members[leader].pause()?;
         put_soon(&cluster, other, put("k", &new)).await?;
         // These requests wait in the socket of the paused member, which still believes that it
         // leads.
@@ -75,7 +75,7 @@ async fn a_lead_that_goes_to_another_member_than_the_target_is_no_success() -> R
     let header = cluster.members[target].status().await?.header;
     let target_id = header.context("a header")?.member_id;
     let mut maintenance = cluster.members[leader].maintenance().await?;
-    cluster.members[target].signal(Signal::STOP)?;
+    cluster.members[target].pause()?;
     let moving = maintenance.move_leader(MoveLeaderRequest { target_id });
     let moved = tokio::time::timeout(Duration::from_secs(20), moving).await?;
     cluster.members[target].signal(Signal::CONT)?;
