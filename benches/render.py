@@ -109,33 +109,21 @@ def table(header: str, rows: list[Row]) -> str:
 
 
 def summary() -> str:
-    return table("Benchmark | kvd | etcd", [
-        [part, title, *by_server(select(part, section, **wanted), field)] for title, part, section, wanted, field in [
-            ("Peak puts per second, 1,000 clients", "peak", "peaks", {"case": "put"}, "per_second"),
-            ("Peak linearizable gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
-            ("Peak MiB per member, 1,000 simulated Kubernetes nodes¹", "nodes-1000", "nodes", {}, "peak_mib"),
-            ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
-            ("Leases lost in one rolling restart, 300 clients sharing a password", "fleet-300", "fleets", {}, "lost_leases"),
-            ("Imitated cloud zones: put at a follower, ms", "zones", "distances", {}, "Put at a follower, ms"),
-            ("Imitated cloud zones: get at a follower during puts, ms", "zones", "distances", {},
-             "Steady gets at a follower beside puts, ms"),
-            ("Imitated cloud zones: keep-alive at the leader, ms", "zones", "distances", {},
-             "Keep-alive at the leader, ms"),
-        ]])
+    rows = [[part, title, *by_server(select(part, section, **wanted), field)] for title, part, section, wanted, field in [
+        ("Puts per second", "peak", "peaks", {"case": "put"}, "per_second"),
+        ("Gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
+        ("CPU time per put, µs", "peak", "peaks", {"case": "put"}, "cpu_us"),
+        ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
+    ]]
+    return table("Benchmark | kvd | etcd", rows)
 
 
 def overload() -> str:
-    parts = ["go-per-core" if is_measured("go-per-core") else "go-500", *SURGES.values()]
-    text = (f"a rolling restart is known to keep every lease only up to {number(surviving_load())} Go clients per core of each "
-            "member (scaled up from a smaller fleet)")
-    shares = []
-    for request, part in SURGES.items():
-        for run in valid_surges(part):
-            if run["server"] == "kvd" and math.isclose(run["offered_per_second"], 3 * run["capacity"]):
-                shares.append(f"{run['timely_per_second'] / run['offered_per_second']:.0%} of {request}")
-    if shares:
-        text += f", and at three times its capacity, a CPU-limited cluster answered {' and '.join(shares)} in time"
-    return f"{text} ({', '.join(name for name in versions(parts) if name.startswith('kvd'))})"
+    for run in valid_surges("surge-get"):
+        if run["server"] == "kvd" and math.isclose(run["offered_per_second"], 2 * run["capacity"]):
+            share = f"{run['timely_per_second'] / run['offered_per_second']:.0%}"
+            return "no reads" if share == "0%" else f"only {share} of reads"
+    sys.exit("benches/results/surge-get.json has no valid run at twice kvd's capacity: measure that part again")
 
 
 def machines() -> str:
