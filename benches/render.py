@@ -110,8 +110,8 @@ def table(header: str, rows: list[Row]) -> str:
 
 def summary() -> str:
     rows = [[part, title, *by_server(select(part, section, **wanted), field)] for title, part, section, wanted, field in [
-        ("Puts per second", "peak", "peaks", {"case": "put"}, "per_second"),
-        ("Gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
+        ("Puts per second, 1,000 clients", "peak", "peaks", {"case": "put"}, "per_second"),
+        ("Linearizable gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
         ("CPU time per put, µs", "peak", "peaks", {"case": "put"}, "cpu_us"),
         ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
     ]]
