@@ -113,7 +113,7 @@ def summary() -> str:
         ("Puts per second, 1,000 clients", "peak", "peaks", {"case": "put"}, "per_second"),
         ("Linearizable gets per second", "peak", "peaks", {"case": "get"}, "per_second"),
         ("CPU time per put, µs", "peak", "peaks", {"case": "put"}, "cpu_us"),
-        ("Failed puts in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
+        ("Failed puts at followers in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
     ]]
     return table("Benchmark | kvd | etcd", rows)
 
