@@ -52,7 +52,7 @@ PARTS = {
     "go-500": [f"{GO_KVD} -clients 500 -per-core 5000 -pause 10s -key {key}" for key in ("rsa", "ec")],
     "go-3000": [f"{GO_KVD} -clients 3000 -pause 10s"],
     "go-per-core": [f"{GO_ETCD} -search -per-core 5000 -login none",
-                    *(f"{GO_KVD} -search -per-core 20000 -login {login}" for login in ("none", "certificate", "password"))],
+                    *(f"{GO_KVD} -search -per-core 14000 -login {login}" for login in ("none", "certificate", "password"))],
     # The parts that write gigabytes come last, because the disk stays slow for a while.
     "mirror": [f"{MIRROR} {options}" for options in ("--members 3", "--members 3 --slow-syncs", "--mib 1024")],
     "nodes-500": [f"{BOTH} {nodes(500)} --rounds 1"],

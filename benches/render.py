@@ -20,12 +20,11 @@ from measure import PARTS, ROOT
 SERVERS = {"kvd": "#0f766e", "etcd": "#b45309"}
 NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
 SURGES = {"puts": "surge", "gets": "surge-get"}
-PAGES = ["README.md", "docs/benchmarks.md", "docs/sizing.md"]
+PAGES = ["README.md", "docs/benchmarks.md"]
 MIB = 1 << 20
-# The CPU rule of docs/sizing.md: 0.2 cores for 1,000 clients.
+# The CPU rule of docs/sizing.md, 0.2 cores for 1,000 clients, and its safety factor.
 RECOMMENDED_CLIENTS_PER_CORE = 5000
-# These parts may lack their results, in which case the pages say so.
-OPTIONAL_PARTS = ["go-3000", "go-per-core"]
+SAFETY_FACTOR = 2
 # A surge whose generator was later than this did not offer its rate.
 GENERATOR_LAG_MS_MAX = 1000
 
@@ -42,10 +41,6 @@ def read_result(part: str) -> dict[str, Any]:
     except (OSError, ValueError) as error:
         sys.exit(f"cannot read {name}: {error}. Restore it, or measure that part again")
     return result
-
-
-def is_measured(part: str) -> bool:
-    return part not in OPTIONAL_PARTS or (ROOT / f"benches/results/{part}.json").exists()
 
 
 def select(part: str, section: str, **wanted: object) -> list[Run]:
@@ -115,6 +110,8 @@ def summary() -> str:
         ("CPU time per put, µs", "peak", "peaks", {"case": "put"}, "cpu_us"),
         ("Failed puts at followers in three leader crashes", "failover", "failovers", {"fault": "is killed"}, "failed"),
     ]]
+    rows.append(["go-per-core", "Clients per core that keep their leases through a rolling restart¹",
+                 *(number(surviving_load(server, "none")) for server in SERVERS)])
     return table("Benchmark | kvd | etcd", rows)
 
 
@@ -127,7 +124,7 @@ def overload() -> str:
 
 
 def machines() -> str:
-    return "; ".join(sorted({read_result(part)["machine"] for part in PARTS if is_measured(part)}))
+    return "; ".join(sorted({read_result(part)["machine"] for part in PARTS}))
 
 
 def peak() -> str:
@@ -196,26 +193,15 @@ def split_at_limit(runs: list[Run]) -> tuple[list[Run], list[Run]]:
             [run for run in runs if run["clients_per_core"] == lossy_load])
 
 
-def surviving_load() -> int:
-    """Returns the most clients per core, with passwords, that are known to keep their leases."""
-    if is_measured("go-per-core"):
-        safe_runs, _ = split_at_limit(select("go-per-core", "runs", server="kvd", login="password"))
-        return int(safe_runs[0]["clients_per_core"])
-    if any(run["lost_leases"] for run in select("go-500", "runs")):
-        sys.exit("benches/results/go-500.json has lost leases with the recommended CPU: correct docs/sizing.md")
-    return RECOMMENDED_CLIENTS_PER_CORE
-
-
-def cpu_rule() -> str:
-    if not is_measured("go-per-core"):
-        return "With that much, a rolling restart lost no lease"
-    factor = surviving_load() / RECOMMENDED_CLIENTS_PER_CORE
-    return f"That is a safety factor of {number(factor)}: a rolling restart lost no lease at {number(surviving_load())} clients per core"
+def surviving_load(server: str, login: str) -> int:
+    """Returns the most clients per core that kept their leases in every run."""
+    safe_runs, _ = split_at_limit(select("go-per-core", "runs", server=server, login=login))
+    return int(safe_runs[0]["clients_per_core"])
 
 
 def go_per_core() -> str:
-    if not is_measured("go-per-core"):
-        return "\n\n*No release has been measured this way. To measure one, use `PARTS=go-per-core`.*\n"
+    if surviving_load("kvd", "password") < SAFETY_FACTOR * RECOMMENDED_CLIENTS_PER_CORE:
+        sys.exit("benches/results/go-per-core.json no longer supports the CPU rule: correct docs/sizing.md and render.py")
     rows = []
     for title, server, login in [("kvd, with passwords", "kvd", "password"), ("kvd, with client certificates", "kvd", "certificate"),
                                  ("kvd, without a login", "kvd", "none"), ("etcd, without a login", "etcd", "none")]:
@@ -230,12 +216,10 @@ def go_per_core() -> str:
 
 def go_fleet() -> str:
     runs = select("go-500", "runs")
-    text = (f"With the [recommended CPU](sizing.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
-            f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}).")
-    if is_measured("go-3000"):
-        peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)
-        text += f" With 3,000 Go clients and no CPU limit, a member's memory peaked at {peak_mib} MiB ({versions(['go-3000'])[0]})."
-    return f"\n\n{text}\n"
+    peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)
+    return (f"\n\nWith the [recommended CPU](sizing.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
+            f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}). With 3,000 Go clients and no CPU limit, a "
+            f"member's memory peaked at {peak_mib} MiB ({versions(['go-3000'])[0]}).\n")
 
 
 def valid_surges(part: str) -> list[Run]:
@@ -276,7 +260,7 @@ def mirror() -> str:
 BLOCKS: dict[str, Callable[[], str]] = {
     "summary": summary, "overload": overload, "machines": machines, "peak": peak, "leader-thread": leader_thread,
     "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
-    "scale": scale, "fleet": fleet, "go-per-core": go_per_core, "go-fleet": go_fleet, "cpu-rule": cpu_rule,
+    "scale": scale, "fleet": fleet, "go-per-core": go_per_core, "go-fleet": go_fleet,
     "surge": surge, "failover": failover, "mirror": mirror,
 }
 
