@@ -112,10 +112,15 @@ impl FlowControl {
         }
     }
 
+    #[inline]
+    pub(crate) fn is_send_window_open(&self) -> bool {
+        self.send_window > 0
+    }
+
     /// Returns how many bytes `stream` may send, which is at least one, or the window that blocks it.
     #[inline]
     pub(crate) fn send_capacity(&self, stream: &StreamWindows) -> Result<usize, ExhaustedWindow> {
-        if self.send_window <= 0 {
+        if !self.is_send_window_open() {
             return Err(ExhaustedWindow::Connection);
         }
         // A stream's window becomes negative if the client lowers the initial size after data was sent.

@@ -139,7 +139,8 @@ impl<H: Handler> Session<H> {
 
     /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
     pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
-        self.streams.queued() == 0 && self.wake_queue.try_register_idle_waker(task)
+        let may_unpark = self.streams.has_parked() && self.flow.is_send_window_open();
+        self.streams.queued() == 0 && !may_unpark && self.wake_queue.try_register_idle_waker(task)
     }
 
     /// Returns true if more streams are ready than one round polls.
@@ -164,7 +165,9 @@ impl<H: Handler> Session<H> {
             if self.writer.output.is_full() {
                 break;
             }
-            let Some(slot) = self.streams.pop_queued_slot() else {
+            let was_window_open = self.flow.is_send_window_open();
+            let parked_slot = if was_window_open { self.streams.pop_parked_slot() } else { None };
+            let Some(slot) = parked_slot.or_else(|| self.streams.pop_queued_slot()) else {
                 break;
             };
             let Some((stream, waker)) = self.streams.get(slot) else {
@@ -187,8 +190,11 @@ impl<H: Handler> Session<H> {
                 }
                 StreamPollOutcome::Pending
                 | StreamPollOutcome::Blocked(ExhaustedWindow::Stream) => {}
+                StreamPollOutcome::Blocked(ExhaustedWindow::Connection) if was_window_open => {
+                    self.streams.park_first(slot)
+                }
                 StreamPollOutcome::Blocked(ExhaustedWindow::Connection) => {
-                    self.streams.park_until_window_update(slot)
+                    self.streams.park_last(slot)
                 }
                 StreamPollOutcome::OutputFull => self.streams.queue_for_poll(slot),
                 StreamPollOutcome::Done if is_request_complete => self.close_stream(slot),

@@ -3,6 +3,9 @@
 //! Streams are polled in the order in which they became ready. Only [gets](Handler::is_get) that have not
 //! begun wait in a second queue. Otherwise a get that has begun would wait again behind all newer ones, and a
 //! flood would begin many gets but finish none in time.
+//!
+//! A stream that finds the connection's send window exhausted is *parked*. While the window is open, parked
+//! streams are polled first, so that newer responses cannot starve them on a slow link.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -71,8 +74,8 @@ pub(crate) struct Streams<H: Handler> {
     /// Slots of gets that have not begun, in order.
     new_gets: VecDeque<u32>,
     polls_since_new_get: u32,
-    /// Slots whose streams are blocked on the connection's send window.
-    blocked: Vec<u32>,
+    /// Slots of parked streams, in order.
+    blocked: VecDeque<u32>,
     /// A reusable buffer for [`Streams::queue_woken_streams`].
     woken: Vec<u32>,
 }
@@ -87,7 +90,7 @@ impl<H: Handler> Streams<H> {
             queue: VecDeque::new(),
             new_gets: VecDeque::new(),
             polls_since_new_get: 0,
-            blocked: Vec::new(),
+            blocked: VecDeque::new(),
             woken: Vec::new(),
         }
     }
@@ -180,22 +183,34 @@ impl<H: Handler> Streams<H> {
         }
     }
 
-    /// Parks a stream until the connection's send window grows.
-    pub(crate) fn park_until_window_update(&mut self, index: u32) {
-        if let Some(slot) = self.slots.get_mut(index as usize)
-            && !std::mem::replace(&mut slot.is_blocked, true)
-        {
-            self.blocked.push(index);
+    /// Parks a stream behind the others, unless it is parked already.
+    pub(crate) fn park_last(&mut self, index: u32) {
+        if !std::mem::replace(&mut self.slots[index as usize].is_blocked, true) {
+            self.blocked.push_back(index);
         }
     }
 
-    /// Queues the streams that were blocked on the connection's send window.
-    pub(crate) fn queue_parked_streams(&mut self) {
-        for index in std::mem::take(&mut self.blocked) {
-            if let Some(slot) = self.slots.get_mut(index as usize) {
-                slot.is_blocked = false;
+    /// Parks the stream that has used up the window, so that it finishes before the next one continues.
+    pub(crate) fn park_first(&mut self, index: u32) {
+        if !std::mem::replace(&mut self.slots[index as usize].is_blocked, true) {
+            self.blocked.push_front(index);
+        }
+    }
+
+    pub(crate) fn has_parked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    /// Takes the first parked stream, and returns its index.
+    pub(crate) fn pop_parked_slot(&mut self) -> Option<u32> {
+        loop {
+            let index = self.blocked.pop_front()?;
+            let slot = &mut self.slots[index as usize];
+            slot.is_blocked = false;
+            // The parked stream may have closed. A call that reuses its slot must not begin out of turn.
+            if slot.stream.as_ref().is_some_and(|stream| stream.unstarted_head().is_none()) {
+                return Some(index);
             }
-            self.queue_for_poll(index);
         }
     }
 

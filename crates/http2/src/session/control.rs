@@ -77,9 +77,7 @@ impl<H: Handler> Session<H> {
             if increment == 0 {
                 return Err(Error::protocol("WINDOW_UPDATE with an increment of 0"));
             }
-            self.flow.grow_send_window(increment)?;
-            self.streams.queue_parked_streams();
-            return Ok(());
+            return self.flow.grow_send_window(increment);
         }
         let Some(slot) = self.find_slot(frame.stream)? else {
             return Ok(());

@@ -12,7 +12,9 @@ use kvd_http2::{Body, Connection, FastPathResponse, Handler, Options};
 use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};
 
-use crate::support::{DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, Raw, frame};
+use crate::support::{
+    DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, Raw, WINDOW_UPDATE, frame,
+};
 
 /// So many gets fit into one read, but take more than one turn.
 const BURST: u32 = 2500;
@@ -68,25 +70,25 @@ impl Handler for Recorder {
         Some(Duration::from_secs(value.to_str().ok()?.parse().ok()?))
     }
 
-    /// Takes two polls, like a get that waits for its read barrier.
+    /// Echoes the message. For an empty one, it takes two polls, like a get that waits for its read barrier.
     fn call_fast_path(
         &self,
         route: &Route,
         timeout: Option<Duration>,
-        _: Bytes,
+        message: Bytes,
     ) -> Self::FastPathFuture {
         let mut record = self.0.lock();
         record.begun.push((route.clone(), timeout));
         record.open_max = record.open_max.max(record.begun.len() - record.finished);
         let record = Arc::clone(&self.0);
-        let mut has_waited = false;
+        let mut has_waited = !message.is_empty();
         Box::pin(poll_fn(move |context| {
             if !std::mem::replace(&mut has_waited, true) {
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }
             record.lock().finished += 1;
-            Poll::Ready(FastPathResponse::Message(Bytes::new()))
+            Poll::Ready(FastPathResponse::Message(message.clone()))
         }))
     }
 
@@ -211,6 +213,27 @@ async fn gets_receive_every_fourth_poll_behind_other_calls() {
     let record = connection.record.lock();
     let kinds: Vec<bool> = record.begun.iter().take(8).map(|(route, _)| route.is_get).collect();
     assert_eq!(kinds, [false, false, false, true].repeat(2));
+}
+
+#[tokio::test]
+async fn on_a_slow_link_responses_are_sent_in_order() {
+    const MESSAGE: [u8; 100] = [0; 100];
+    let mut connection = Stepped::connect().await;
+    // These responses exceed the connection's initial send window of 64 KiB.
+    connection.send(1, FIRST_GET, &MESSAGE).await;
+    connection.send(800, NEXT_GET, &MESSAGE).await;
+    connection.finish().await;
+    let mut last = 0;
+    for _ in 0..400 {
+        last = connection.send(1, NEXT_GET, &MESSAGE).await;
+        connection.client.send(&frame(WINDOW_UPDATE, 0, 0, &150_u32.to_be_bytes())).await;
+        connection.finish().await;
+    }
+    connection.take_turn().await;
+    let frames = connection.client.until(|frame| frame.ends(last)).await;
+    let streams: Vec<u32> =
+        frames.iter().filter(|frame| frame.kind == DATA).map(|frame| frame.stream).collect();
+    assert!(streams.is_sorted(), "{streams:?}");
 }
 
 #[tokio::test]
