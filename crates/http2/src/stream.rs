@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http::header::{CONTENT_LENGTH, DATE};
@@ -84,7 +84,7 @@ pub(crate) enum StreamPollOutcome {
 #[derive(Clone, Copy)]
 pub(crate) struct GetTimes {
     pub(crate) arrived_at: Instant,
-    pub(crate) stale_at: Instant,
+    pub(crate) timeout: Duration,
 }
 
 /// An open stream.

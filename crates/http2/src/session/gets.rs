@@ -6,12 +6,12 @@
 //!
 //! - It is *stale*: two thirds of its timeout have passed, and it has not begun. A member with a small
 //!   CPU limit needs the last third to finish it, because time in the socket is not counted.
-//! - While it waited, the client cancelled another stale get that had waited for as long, so deadlines like
-//!   its own are being missed.
+//! - While it waited, another get timed out after waiting for about as long as this get's timeout, so
+//!   deadlines like its own are being missed.
 //!
 //! The second condition spares a burst, or a pool of callers, that needs nearly all of its deadline, even
-//! beside a health check with a short timeout. It also ends the refusals soon after the last timeout,
-//! although refused callers may retry at once.
+//! beside a health check with a shorter timeout, or a caller that gives up early. It also ends the refusals
+//! soon after the last timeout, although refused callers may retry at once.
 
 use std::time::Duration;
 
@@ -25,7 +25,19 @@ use crate::streams::Choice;
 /// Limits the time and the output that one round spends on refusals.
 const GETS_EXAMINED_PER_ROUND_MAX: usize = 512;
 
-/// The cancellation of a stale get.
+impl GetTimes {
+    fn is_stale(self, now: Instant) -> bool {
+        now - self.arrived_at >= self.timeout / 3 * 2
+    }
+
+    /// Returns true if `wait` uses up this timeout. A client reports a timeout as a plain cancellation, and
+    /// its frames spend varying times in the socket, so 95% is enough.
+    fn expires_within(self, wait: Duration) -> bool {
+        wait >= self.timeout / 20 * 19
+    }
+}
+
+/// A get that has timed out.
 #[derive(Clone, Copy)]
 pub(super) struct MissedDeadline {
     at: Instant,
@@ -43,8 +55,8 @@ impl MissedDeadline {
         match times {
             None => Choice::Skip,
             Some(times) if times.arrived_at > self.at => Choice::Stop,
-            Some(times) if times.stale_at > times.arrived_at + self.waited => Choice::Skip,
-            Some(times) if times.stale_at > now => Choice::Stop,
+            Some(times) if !times.expires_within(self.waited) => Choice::Skip,
+            Some(times) if !times.is_stale(now) => Choice::Stop,
             Some(_) => Choice::Take,
         }
     }
@@ -58,10 +70,7 @@ impl<H: Handler> Session<H> {
             return self.streams.queue_for_poll(slot);
         };
         let timeout = head.timeout.as_ref().and_then(H::parse_timeout);
-        stream.get_times = timeout.and_then(|timeout| {
-            let arrived_at = Instant::now();
-            Some(GetTimes { arrived_at, stale_at: arrived_at.checked_add(timeout / 3 * 2)? })
-        });
+        stream.get_times = timeout.map(|timeout| GetTimes { arrived_at: Instant::now(), timeout });
         self.streams.queue_get(slot);
     }
 
@@ -74,7 +83,7 @@ impl<H: Handler> Session<H> {
         let missed = MissedDeadline { at: now, waited: now - times.arrived_at };
         // A short timeout must not hide a recent long one.
         let is_hidden = self.missed_deadline.is_some_and(|last| last.ends_at() > missed.ends_at());
-        if times.stale_at <= now && !is_hidden {
+        if times.expires_within(missed.waited) && !is_hidden {
             self.missed_deadline = Some(missed);
         }
     }

@@ -271,7 +271,7 @@ async fn an_upload_does_not_wait_for_a_backlog_of_gets() {
 async fn stale_gets_are_refused_only_once_one_has_timed_out() {
     // The times at which the client cancels a get, and at which the connection continues.
     for (cancel_at, continue_at, is_refused) in
-        [(None, 3900, false), (Some(2600), 3900, false), (Some(2700), 2700, true)]
+        [(None, 3900, false), (Some(3700), 3900, false), (Some(3900), 3900, true)]
     {
         let mut connection = Stepped::connect().await;
         let last = connection.send_gets(BURST).await;
@@ -301,6 +301,29 @@ async fn stale_gets_are_refused_only_once_one_has_timed_out() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_a_timeout_a_get_is_refused_at_two_thirds_of_its_own() {
+    // More than one round can begin, so that some remain to be refused.
+    const LATE_GETS: u32 = 300;
+    for (age_ms, is_refused) in [(1900, false), (2100, true)] {
+        let mut connection = Stepped::connect().await;
+        let expiring = connection.send_gets(BURST).await;
+        connection.take_turn().await;
+        tokio::time::advance(Duration::from_millis(4000 - age_ms)).await;
+        // The first of these adds a timeout of 3 s to the HPACK table.
+        connection.send(1, b"\x83\x86\xbf\x40\x0cgrpc-timeout\x013", b"").await;
+        connection.send(LATE_GETS - 1, b"\x83\x86\xc0\xbe", b"").await;
+        connection.take_turn().await;
+        tokio::time::advance(Duration::from_millis(age_ms)).await;
+        connection.cancel(expiring).await;
+        connection.finish().await;
+        let record = connection.record.lock();
+        let late =
+            record.begun.iter().filter(|(_, timeout)| *timeout == Some(Duration::from_secs(3)));
+        assert_eq!(late.count() < LATE_GETS as usize, is_refused, "{age_ms}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_get_without_a_timeout_is_never_refused() {
     let mut connection = Stepped::connect().await;
     connection.send(1, FIRST_GET, b"").await;
@@ -324,12 +347,12 @@ fn get_with_timeout(seconds: u8) -> Vec<u8> {
 async fn a_short_timeout_does_not_count_against_longer_ones() {
     let mut connection = Stepped::connect().await;
     connection.send_gets(BURST).await;
-    let health_check = connection.send(1, &get_with_timeout(1), b"").await;
+    let health_check = connection.send(1, &get_with_timeout(3), b"").await;
     connection.take_turn().await;
-    tokio::time::advance(Duration::from_secs(1)).await;
+    tokio::time::advance(Duration::from_secs(3)).await;
     connection.cancel(health_check).await;
     connection.take_turn().await;
-    tokio::time::advance(Duration::from_millis(2900)).await;
+    tokio::time::advance(Duration::from_millis(900)).await;
     connection.finish().await;
     let Record { refused, unstarted, .. } = *connection.record.lock();
     assert_eq!((refused, unstarted), (0, 1));
