@@ -61,6 +61,10 @@ impl OutputBuffer {
         self.chunks.push_back(payload);
     }
 
+    pub(crate) fn unsent_bytes(&self) -> usize {
+        self.unsent_bytes
+    }
+
     /// Returns true if no more frames should be produced until the client has read some.
     pub(crate) fn is_full(&self) -> bool {
         self.unsent_bytes >= OUTPUT_FULL_BYTES

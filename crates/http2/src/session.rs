@@ -33,6 +33,9 @@ use throttle::TimeSlice;
 
 /// Number of stream polls before the connection yields to the thread's other connections.
 const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
+/// After a poll that writes this much, a round's worth of gets that have not begun go ahead of the stream's
+/// next poll. A download fills the output in each poll, so a share of the polls alone would starve them.
+const BULK_POLL_BYTES: usize = 16 * 1024;
 const STREAM_ID_MAX: u32 = 0x7fff_ffff;
 /// Payload of the ping that follows the first GOAWAY. The ping's acknowledgement proves that the client has
 /// seen the GOAWAY.
@@ -173,6 +176,7 @@ impl<H: Handler> Session<H> {
             let Some((stream, waker)) = self.streams.get(slot) else {
                 continue;
             };
+            let unsent_bytes_before = self.writer.output.unsent_bytes();
             let drive =
                 || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, waker);
             // A panic in one handler must not end the other streams. The panic hook logs it.
@@ -181,6 +185,10 @@ impl<H: Handler> Session<H> {
             let is_request_complete = stream.is_request_complete();
             let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
             let fits = !is_counted || self.recount_and_check_budget(slot);
+            let written_bytes = self.writer.output.unsent_bytes() - unsent_bytes_before;
+            if written_bytes >= BULK_POLL_BYTES {
+                self.streams.promote_gets(STREAM_POLLS_PER_ROUND_MAX);
+            }
             match progress {
                 // Abort a waiting stream whose buffered data exceeds the memory budget. A stream that waits
                 // only for the socket (`OutputFull`) is spared: all streams are paused then, so memory use
@@ -190,11 +198,9 @@ impl<H: Handler> Session<H> {
                 }
                 StreamPollOutcome::Pending
                 | StreamPollOutcome::Blocked(ExhaustedWindow::Stream) => {}
-                StreamPollOutcome::Blocked(ExhaustedWindow::Connection) if was_window_open => {
-                    self.streams.park_first(slot)
-                }
                 StreamPollOutcome::Blocked(ExhaustedWindow::Connection) => {
-                    self.streams.park_last(slot)
+                    // Without a window, the stream wrote only headers.
+                    self.streams.park(slot, if was_window_open { written_bytes } else { 0 })
                 }
                 StreamPollOutcome::OutputFull => self.streams.queue_for_poll(slot),
                 StreamPollOutcome::Done if is_request_complete => self.close_stream(slot),

@@ -20,6 +20,9 @@ use crate::wake::{SlotWaker, WakeQueue};
 const RETAINED_STREAM_SLOTS_MAX: usize = 64;
 /// Gets that have not begun receive at least one of this many polls.
 const POLLS_PER_NEW_GET_MAX: u32 = 4;
+/// A stream that has sent this much from the front of the parked streams moves to their back. Otherwise a
+/// busy watch or a snapshot could keep the window from a lease's keep-alives.
+const PARKED_TURN_BYTES: usize = 256 * 1024;
 
 /// The fate of a get in [`Streams::take_gets`].
 pub(crate) enum Choice {
@@ -60,6 +63,8 @@ struct StreamSlot<H: Handler> {
     is_queued: bool,
     /// True if the slot is in [`Streams::blocked`].
     is_blocked: bool,
+    /// Bytes sent since the stream reached the front of [`Streams::blocked`].
+    turn_bytes: usize,
     stream: Option<Stream<H>>,
 }
 
@@ -115,6 +120,7 @@ impl<H: Handler> Streams<H> {
                 slot_waker,
                 is_queued: false,
                 is_blocked: false,
+                turn_bytes: 0,
                 stream: None,
             });
             index
@@ -127,6 +133,7 @@ impl<H: Handler> Streams<H> {
         debug_assert!(self.slots[index as usize].stream.is_none(), "the slot is occupied");
         self.by_id.insert(stream.id, index);
         self.slots[index as usize].stream = Some(stream);
+        self.slots[index as usize].turn_bytes = 0;
     }
 
     /// Returns the stream in a slot and its waker, or `None` if the slot is vacant.
@@ -183,17 +190,24 @@ impl<H: Handler> Streams<H> {
         }
     }
 
-    /// Parks a stream behind the others, unless it is parked already.
-    pub(crate) fn park_last(&mut self, index: u32) {
-        if !std::mem::replace(&mut self.slots[index as usize].is_blocked, true) {
-            self.blocked.push_back(index);
-        }
+    /// Moves the oldest `count` gets that have not begun to the queue of the other streams.
+    pub(crate) fn promote_gets(&mut self, count: usize) {
+        self.queue.extend(self.new_gets.drain(..count.min(self.new_gets.len())));
     }
 
-    /// Parks the stream that has used up the window, so that it finishes before the next one continues.
-    pub(crate) fn park_first(&mut self, index: u32) {
-        if !std::mem::replace(&mut self.slots[index as usize].is_blocked, true) {
+    /// Parks a stream, unless it is parked already. If it has just used the window for `sent_bytes`, it stays
+    /// in front until its turn is over.
+    pub(crate) fn park(&mut self, index: u32, sent_bytes: usize) {
+        let slot = &mut self.slots[index as usize];
+        if std::mem::replace(&mut slot.is_blocked, true) {
+            return;
+        }
+        slot.turn_bytes += sent_bytes;
+        if sent_bytes > 0 && slot.turn_bytes < PARKED_TURN_BYTES {
             self.blocked.push_front(index);
+        } else {
+            slot.turn_bytes = 0;
+            self.blocked.push_back(index);
         }
     }
 

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};
 
 use crate::support::{
-    DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, Raw, WINDOW_UPDATE, frame,
+    DATA, END_HEADERS, END_STREAM, HEADERS, RST_STREAM, Raw, SETTINGS, WINDOW_UPDATE, frame,
 };
 
 /// So many gets fit into one read, but take more than one turn.
@@ -23,6 +23,9 @@ const FIRST_GET: &[u8] = b"\x83\x86\x44\x04/get\x40\x0cgrpc-timeout\x014";
 const NEXT_GET: &[u8] = b"\x83\x86\xbf\xbe";
 const GET_WITHOUT_TIMEOUT: &[u8] = b"\x83\x86\xbf";
 const PUT: &[u8] = b"\x83\x86\x04\x04/put";
+/// The request for a response of [`DOWNLOAD_BYTES`].
+const DOWNLOAD_MESSAGE: &[u8] = b"download";
+const DOWNLOAD_BYTES: usize = 4 << 20;
 
 #[derive(Clone)]
 struct Route {
@@ -82,6 +85,8 @@ impl Handler for Recorder {
         record.open_max = record.open_max.max(record.begun.len() - record.finished);
         let record = Arc::clone(&self.0);
         let mut has_waited = !message.is_empty();
+        let message =
+            if message == DOWNLOAD_MESSAGE { vec![0; DOWNLOAD_BYTES].into() } else { message };
         Box::pin(poll_fn(move |context| {
             if !std::mem::replace(&mut has_waited, true) {
                 context.waker().wake_by_ref();
@@ -139,6 +144,31 @@ impl Stepped {
     async fn send_gets(&mut self, count: u32) -> u32 {
         self.send(1, FIRST_GET, b"").await;
         self.send(count - 1, NEXT_GET, b"").await
+    }
+
+    /// Starts a download that only the connection's window limits.
+    async fn start_download(&mut self) -> u32 {
+        let initial_window_of_16_mib = [0, 4, 1, 0, 0, 0];
+        self.client.send(&frame(SETTINGS, 0, 0, &initial_window_of_16_mib)).await;
+        self.send(1, PUT, DOWNLOAD_MESSAGE).await
+    }
+
+    async fn grow_window(&mut self, bytes: u32) {
+        self.client.send(&frame(WINDOW_UPDATE, 0, 0, &bytes.to_be_bytes())).await;
+    }
+
+    /// Returns how much of the download precedes the end of the response on `stream`.
+    async fn bytes_downloaded_before(&mut self, download: u32, stream: u32) -> usize {
+        // These turns are enough to send the whole download.
+        for _ in 0..1000 {
+            self.take_turn().await;
+        }
+        let frames = self.client.until(|frame| frame.ends(stream)).await;
+        frames
+            .iter()
+            .filter(|frame| frame.stream == download)
+            .map(|frame| frame.payload.len())
+            .sum()
     }
 
     async fn cancel(&mut self, stream: u32) {
@@ -226,7 +256,7 @@ async fn on_a_slow_link_responses_are_sent_in_order() {
     let mut last = 0;
     for _ in 0..400 {
         last = connection.send(1, NEXT_GET, &MESSAGE).await;
-        connection.client.send(&frame(WINDOW_UPDATE, 0, 0, &150_u32.to_be_bytes())).await;
+        connection.grow_window(150).await;
         connection.finish().await;
     }
     connection.take_turn().await;
@@ -234,6 +264,32 @@ async fn on_a_slow_link_responses_are_sent_in_order() {
     let streams: Vec<u32> =
         frames.iter().filter(|frame| frame.kind == DATA).map(|frame| frame.stream).collect();
     assert!(streams.is_sorted(), "{streams:?}");
+}
+
+#[tokio::test]
+async fn a_download_does_not_starve_gets() {
+    let mut connection = Stepped::connect().await;
+    connection.grow_window(16 << 20).await;
+    let download = connection.start_download().await;
+    connection.send(1, FIRST_GET, b"key").await;
+    let last = connection.send(100, NEXT_GET, b"key").await;
+    let bytes = connection.bytes_downloaded_before(download, last).await;
+    assert!(bytes < DOWNLOAD_BYTES / 8, "{bytes}");
+}
+
+#[tokio::test]
+async fn a_download_does_not_keep_the_window_to_itself() {
+    let mut connection = Stepped::connect().await;
+    let download = connection.start_download().await;
+    connection.finish().await;
+    let put = connection.send(1, PUT, b"key").await;
+    connection.finish().await;
+    for _ in 0..DOWNLOAD_BYTES / 16_000 {
+        connection.grow_window(16_000).await;
+        connection.take_turn().await;
+    }
+    let bytes = connection.bytes_downloaded_before(download, put).await;
+    assert!(bytes < DOWNLOAD_BYTES / 8, "{bytes}");
 }
 
 #[tokio::test]
