@@ -79,6 +79,8 @@ async fn older_members_that_lose_the_key_outvote_nobody_and_get_it_with_their_up
         cluster.members[index].terminate(DEADLINE).await?;
         cluster.members[index].set_program(None);
         cluster.spawn(index)?;
+        // The key is gone from this member's disk, so only a repair can bring it back.
+        cluster.members[index].wait_log("this member has repaired itself", LONG_DEADLINE).await?;
         until_key_is_read(&cluster.members[index]).await?;
     }
     ensure!(cluster.members[2].metric("kvd_damage_findings_total")? == 0.0);
