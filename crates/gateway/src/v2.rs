@@ -13,6 +13,7 @@
 //!
 //! Source: etcd 3.4 `etcdserver/api/v2http`.
 
+mod body;
 mod context;
 mod error;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -273,6 +273,24 @@ async fn no_hog_and_no_mix_of_them_passes_the_cap() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn partial_v2_forms_take_little_more_than_their_size() -> Result<()> {
+    const FORMS: usize = 10;
+    let cluster = Cluster::start(1, &["--enable-v2"]).await?;
+    let member = &cluster.members[0];
+    let request = Hog::PartialV2Forms.bytes().context("this hog sends bytes")?;
+    let peak_before = private_peak(member)?;
+    let upload = async |_| {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(&request).await?;
+        anyhow::Ok(socket)
+    };
+    let _sockets = try_join_all((0..FORMS).map(upload)).await?;
+    let growth = private_peak(member)?.saturating_sub(peak_before);
+    ensure!(growth < (2 * FORMS * request.len()) as u64, "{growth} bytes");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
     let member = &cluster.members[0];

@@ -9,7 +9,6 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use http::{HeaderName, HeaderValue, Method, StatusCode, header};
-use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
 use kvd_api::pb::kvdcommandpb::v2_reply::Outcome;
 use kvd_api::pb::kvdcommandpb::{V2Error, V2Event, V2Reply};
@@ -17,6 +16,7 @@ use kvd_api::unread::attach_guard;
 use prost::Message;
 use tonic::Status;
 
+use super::body::read_body;
 use super::context::{Api, V2Watching};
 use super::error::{self, ETCD_INDEX, INVALID_FORM, RAFT_INTERNAL, UNAUTHORIZED};
 use super::guard::{self, Caller};
@@ -122,7 +122,7 @@ async fn read_request(
         let length = body.size_hint().upper().map_or(FORM_BYTES_MAX, |length| length as usize);
         let body = tokio::select! {
             biased;
-            body = Limited::new(body, FORM_BYTES_MAX).collect() => body,
+            body = read_body(body, FORM_BYTES_MAX) => body,
             error = api.rpcs.reclaimed(peer, length), if length > INLINE_BYTES_MAX => {
                 Err(error.message().into())
             }
@@ -134,7 +134,6 @@ async fn read_request(
                 error.to_string()
             })
         })?;
-        let body = body.to_bytes();
         let length = body.len();
         let parse = move || form.parse(&body).map(|()| form);
         let outcome = if length <= INLINE_BYTES_MAX {

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, HeaderName, Method, StatusCode, header};
-use http_body_util::{BodyExt, Limited};
 use kvd_api::call::PeerInfo;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{
@@ -18,6 +17,7 @@ use prost::Message;
 use serde::{Deserialize, Serialize};
 use tonic::Status;
 
+use super::body::read_body;
 use super::context::Api;
 use super::error;
 use super::guard::{self, Caller};
@@ -228,11 +228,8 @@ async fn read_peer_urls(request: Request) -> Result<Vec<String>, Response> {
         let message = format!("Bad Content-Type {media_type}, accept application/json");
         return Err(error::message_error(StatusCode::UNSUPPORTED_MEDIA_TYPE, &message));
     }
-    let body = Limited::new(body, BODY_BYTES_MAX)
-        .collect()
-        .await
-        .map_err(|error| invalid_body(error.to_string()))?
-        .to_bytes();
+    let body =
+        read_body(body, BODY_BYTES_MAX).await.map_err(|error| invalid_body(error.to_string()))?;
     let urls: PeerUrlsBody =
         serde_json::from_slice(&body).map_err(|error| invalid_body(error.to_string()))?;
     urls::canonical(&urls.peer_urls).map_err(|error| invalid_body(error.to_string()))
