@@ -32,6 +32,8 @@ fn backups_of_every_release_restore() -> Result<()> {
         ("0.9.0-12d7205", "encrypted", 3_368_326_904),
         ("0.10.0-07fe9f6", "plain", 2_557_478_978),
         ("0.10.0-07fe9f6", "encrypted", 2_564_268_960),
+        ("0.11.0-a137ee5", "plain", 2_768_883_163),
+        ("0.11.0-a137ee5", "encrypted", 3_361_480_958),
     ] {
         let folder = tempfile::tempdir()?;
         let archive = Path::new(env!("CARGO_MANIFEST_DIR"))
