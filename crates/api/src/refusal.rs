@@ -12,8 +12,7 @@ const LABEL_HEADER: &str = "kvd-refusal";
 /// by a fragment of the error message, so those fragments must not change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerRefusal {
-    /// The two members began with different data, for example because they were restored from different
-    /// snapshots.
+    /// The two members began with different data, or a restore or `--force-new-cluster` separates them.
     OtherOrigin,
     /// The two members have different cluster IDs.
     OtherCluster,
@@ -80,7 +79,8 @@ impl PeerRefusal {
     pub fn reason(self) -> &'static str {
         match self {
             PeerRefusal::OtherOrigin => {
-                "one side was restored from a different state or started empty, so their data differs"
+                "one side was restored from a different state, started empty or forced a new cluster, so \
+                 their data differs"
             }
             PeerRefusal::OtherCluster => "the two sides have different cluster IDs",
             PeerRefusal::OtherMember => "a member with another ID answers at the peer URL",

@@ -204,7 +204,9 @@ fn ten_thousand_operations_come_back_with_the_same_hashes() {
         );
     }
     for table in [Table::Lease, Table::Meta] {
-        assert_eq!(restored.table_scan(table), source.store.table_scan(table));
+        let mut rows = restored.table_scan(table);
+        rows.retain(|(key, _)| key != "incarnation");
+        assert_eq!(rows, source.store.table_scan(table));
     }
     assert_eq!(restored.leased_keys(), source.store.leased_keys());
     let log_position = kvd_raft::read_position(restored.applied().unwrap().bytes).unwrap();

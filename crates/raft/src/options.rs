@@ -13,6 +13,7 @@ use kvd_base::ids::MemberId;
 use crate::disk::Disk;
 use crate::error::{Error, Result};
 use crate::events::Events;
+use crate::incarnation::CurrentIncarnation;
 use crate::membership::Member;
 use crate::transport::Dialer;
 use crate::wal::StallLimits;
@@ -26,6 +27,8 @@ pub struct Options {
     /// A hash of the data that this member was restored from. Peers with a different hash are refused,
     /// because they began with different data.
     pub origin: Option<u64>,
+    /// Peers whose data has [another incarnation](crate::incarnation) are refused.
+    pub incarnation: CurrentIncarnation,
     pub wal_dir: PathBuf,
     /// Path of a file that holds a second copy of the Raft vote, which survives the loss of `wal_dir`. It
     /// must be outside `wal_dir`, in an existing directory.

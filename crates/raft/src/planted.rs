@@ -17,6 +17,8 @@ pub enum Bug {
     EndlessStream,
     /// A member does not notice that its disk hangs.
     OverlookedHang,
+    /// A member neither sends nor compares the incarnation of its data.
+    IgnoredIncarnation,
 }
 
 static PLANTED: OnceLock<Bug> = OnceLock::new();

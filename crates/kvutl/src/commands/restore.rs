@@ -44,13 +44,13 @@ pub(super) fn may_have_old_token(member: &NewMember) -> bool {
     !has_suffix && member.initial_cluster != format!("default={DEFAULT_URL}")
 }
 
-/// Warns that the members of the old cluster may be able to reach the restored one, and suggests a token.
+/// Warns that the members of an earlier restore may be able to reach this one, and suggests a token.
 pub(super) fn warn_of_old_ids(member: &NewMember) {
     let token = format!("{}#{}", member.initial_cluster_token, unix_seconds());
     tracing::warn!(
-        "the restored cluster may have the IDs of the old one. If an old member returns, it can then stop \
-         the restored members or overwrite their data. Unless the token is new for this attempt, delete \
-         the restored data, and restore every member with one new token, such as \
+        "the restored cluster may have the IDs of the old one. That is safe, unless you have restored \
+         the same data with this token before: a member of that attempt could overwrite this one. In that \
+         case, delete the restored data, and restore every member with one new token, such as \
          --initial-cluster-token={}",
         shell_word(token)
     );

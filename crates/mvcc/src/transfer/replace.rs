@@ -30,19 +30,19 @@ impl Replacement {
         Ok(Replacement { directory, options: options.clone() })
     }
 
-    /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position of
-    /// their content.
+    /// Writes the chunks of a [`SnapshotReader`](crate::SnapshotReader) to new files. Returns the position
+    /// and the small tables of their content.
     ///
     /// Fails with [`Corrupt`](crate::Error::Corrupt) if the snapshot is damaged or incomplete. Also fails on
     /// an I/O error.
-    pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<Position> {
+    pub fn load(&mut self, snapshot: &mut dyn Read) -> Result<(Position, Tables)> {
         self.directory.begin_replacement()?;
         let options = &self.options;
         let dir = self.directory.replacement_dir();
         let mut generation = Generation::create(&dir, open_engine(&dir, options)?, options)?;
-        snapshot_file::load(snapshot, &mut generation, None, &Tables::default())?;
+        let tables = snapshot_file::load(snapshot, &mut generation, None, &Tables::default())?;
         generation.engine.close()?;
-        Ok(generation.committed.unwrap_or_default().position)
+        Ok((generation.committed.unwrap_or_default().position, tables))
     }
 
     /// Reads the new files back from the disk, and checks that they hold the content of `position`.

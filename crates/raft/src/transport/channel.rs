@@ -23,12 +23,12 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
-use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Request, Status};
 
 use super::MESSAGE_BYTES_MAX;
 use super::hints::{Hints, PeerAddresses};
+use super::identity::Headers;
 use super::resolve::{Connection, Dialer};
 use crate::limits::{Limits, Purpose};
 
@@ -148,13 +148,13 @@ impl PeerChannel {
 /// identifies the cluster, the sender and the receiver.
 pub(crate) struct Route {
     client: Client,
-    metadata: MetadataMap,
+    metadata: Headers,
     pub(crate) runtime: Handle,
 }
 
 impl Route {
     /// Must be called on the tokio runtime that runs `channel`, because background calls are spawned there.
-    pub(crate) fn new(channel: &PeerChannel, metadata: &MetadataMap) -> Route {
+    pub(crate) fn new(channel: &PeerChannel, metadata: &Headers) -> Route {
         Route { client: channel.client(), metadata: metadata.clone(), runtime: Handle::current() }
     }
 
@@ -165,9 +165,9 @@ impl Route {
     }
 }
 
-pub(crate) fn with_metadata<T>(metadata: &MetadataMap, message: T) -> Request<T> {
+pub(crate) fn with_metadata<T>(metadata: &Headers, message: T) -> Request<T> {
     let mut request = Request::new(message);
-    request.metadata_mut().clone_from(metadata);
+    *request.metadata_mut() = metadata.current();
     request
 }
 

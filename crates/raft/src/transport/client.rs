@@ -19,7 +19,6 @@ use openraft::errors::{NetworkError, RPCError, Unreachable};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use self::link::LastProbe;
@@ -30,7 +29,7 @@ use super::channel::{Client, PeerChannel, Route, Target, innermost, with_metadat
 use super::evidence::Evidence;
 use super::forwards::Forwards;
 use super::hints::PeerAddresses;
-use super::identity::{Identity, add_evidence};
+use super::identity::{Headers, Identity, add_evidence};
 use super::notices::NoticeWanted;
 use super::questions::Questions;
 use super::resolve::Dialer;
@@ -63,8 +62,9 @@ impl Peers {
         status: Arc<watch::Sender<crate::status::Status>>,
     ) -> Peers {
         let &Options { cluster_id, member_id, origin, .. } = options;
+        let incarnation = options.incarnation.clone();
         Peers {
-            identity: Identity { cluster_id, member_id, origin },
+            identity: Identity { cluster_id, member_id, origin, incarnation },
             limits: Limits::new(options.heartbeat, options.election),
             dialer: options.dialer.clone(),
             events: options.events.clone(),
@@ -212,7 +212,7 @@ pub(crate) struct Peer {
     addresses: Arc<Mutex<PeerAddresses>>,
     /// The value of [`Dialer::generation`] when this peer was created.
     generation: u64,
-    pub(super) metadata: MetadataMap,
+    pub(super) metadata: Headers,
     append: PeerChannel,
     control: PeerChannel,
     snapshot: PeerChannel,
@@ -278,7 +278,7 @@ impl Peer {
         let channel = |purpose| PeerChannel::new(purpose, &target, peers.limits);
         let control = channel(Purpose::Control);
         let forward = channel(Purpose::Forward);
-        let metadata = peers.identity.metadata(id);
+        let metadata = peers.identity.headers(id);
         Peer {
             id,
             questions: Questions::new(id, Route::new(&control, &metadata)),

@@ -9,6 +9,7 @@
 //! member of the old cluster that this member has never known. A recovered member therefore keeps running if
 //! an unknown leader contradicts it, and refuses all further requests of that sender. Otherwise the
 //! leftover's heartbeats would keep it from following its own leader, and a snapshot would replace its data.
+//! This is needed for data that 0.11.0 has recovered, which has no [incarnation](crate::incarnation).
 //!
 //! Being unknown is not enough to be refused, because a member may have missed the addition of its leader.
 

@@ -80,7 +80,7 @@ impl Service<Request<Body>> for PeerHandle {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> ResponseFuture {
-        request.headers_mut().extend(self.peer.metadata.clone().into_headers());
+        request.headers_mut().extend(self.peer.metadata.current().into_headers());
         self.channel.call(request)
     }
 }

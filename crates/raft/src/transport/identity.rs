@@ -7,6 +7,7 @@
 //! | `kvd-to` | the receiver's member ID, in hexadecimal |
 //! | `kvd-level` | the highest protocol level that the sender supports; absent for 0 |
 //! | `kvd-origin` | the hash of the state that the sender began with; 0 if empty; absent if unknown |
+//! | `kvd-incarnation` | its [incarnation](crate::incarnation), in hexadecimal: `RESTORED.FORCED` |
 //! | `kvd-evidence-bin` | what the sender has [seen the receiver store](super::evidence), if anything |
 
 use kvd_api::pb::kvdpeerpb as pb;
@@ -15,20 +16,45 @@ use kvd_base::ids::MemberId;
 use prost::Message;
 use tonic::metadata::{MetadataMap, MetadataValue};
 
+use crate::incarnation::{CurrentIncarnation, Incarnation, Provenance};
+use crate::planted::Bug;
+
 const CLUSTER: &str = "kvd-cluster-id";
 /// The header with the sender's member ID. Every request from a peer carries it.
 pub const SENDER_HEADER: &str = "kvd-from";
 const TO: &str = "kvd-to";
 const ORIGIN: &str = "kvd-origin";
+const INCARNATION: &str = "kvd-incarnation";
 const LEVEL: &str = "kvd-level";
 const EVIDENCE: &str = "kvd-evidence-bin";
 
 /// The IDs that identify this member and its cluster in requests between peers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone)]
 pub(crate) struct Identity {
     pub(crate) cluster_id: u64,
     pub(crate) member_id: MemberId,
     pub(crate) origin: Option<u64>,
+    pub(crate) incarnation: CurrentIncarnation,
+}
+
+/// The metadata of the requests to one peer.
+#[derive(Clone)]
+pub(crate) struct Headers {
+    identity: Identity,
+    /// The part that never changes.
+    fixed: MetadataMap,
+}
+
+impl Headers {
+    /// Returns the metadata for a request that is sent now.
+    pub(crate) fn current(&self) -> MetadataMap {
+        let mut metadata = self.fixed.clone();
+        if let Some(Incarnation { restored, forced }) = self.identity.provenance().incarnation {
+            let value = MetadataValue::try_from(format!("{restored:x}.{forced:x}"));
+            metadata.insert(INCARNATION, value.expect("hexadecimal digits are ASCII"));
+        }
+        metadata
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,7 +72,7 @@ pub(crate) enum Refusal {
     BelowLevel { from: MemberId, ours: u32, theirs: u32 },
     #[error(
         "member {from:x} was restored from a different state than this member, or one of them was started \
-         empty, so their data differs"
+         empty or has forced a new cluster, so their data differs"
     )]
     OtherOrigin { from: MemberId },
 }
@@ -67,8 +93,8 @@ impl Refusal {
 }
 
 impl Identity {
-    /// Returns the metadata of a request to member `to`.
-    pub(crate) fn metadata(&self, to: MemberId) -> MetadataMap {
+    /// Returns the metadata of the requests to member `to`.
+    pub(crate) fn headers(&self, to: MemberId) -> Headers {
         let mut metadata = MetadataMap::new();
         for (key, id) in [(CLUSTER, self.cluster_id), (SENDER_HEADER, self.member_id.0), (TO, to.0)]
         {
@@ -79,7 +105,13 @@ impl Identity {
         if let Some(origin) = self.origin {
             metadata.insert(ORIGIN, origin.into());
         }
-        metadata
+        Headers { identity: self.clone(), fixed: metadata }
+    }
+
+    pub(crate) fn provenance(&self) -> Provenance {
+        let is_ignored = Bug::IgnoredIncarnation.is_planted();
+        let incarnation = if is_ignored { None } else { (self.incarnation)() };
+        Provenance { origin: self.origin, incarnation }
     }
 
     /// Returns the sender's member ID if the request is meant for this member of this cluster.
@@ -93,15 +125,21 @@ impl Identity {
         if to != self.member_id {
             return Err(Refusal::OtherMember { from, to, ours: self.member_id });
         }
-        // Members restored from different snapshots have the same IDs and the same log. Only `origin`, the
-        // hash of the data that each was restored from, tells them apart.
-        let origin =
-            metadata.get(ORIGIN).and_then(|value| value.to_str().ok()?.parse::<u64>().ok());
-        if origin.zip(self.origin).is_some_and(|(theirs, ours)| theirs != ours) {
-            return Err(Refusal::OtherOrigin { from });
-        }
         Ok(from)
     }
+}
+
+/// Returns what the sender says about its data. An unreadable value counts as absent.
+pub(crate) fn read_provenance(metadata: &MetadataMap) -> Provenance {
+    let origin = metadata.get(ORIGIN).and_then(|value| value.to_str().ok()?.parse().ok());
+    let incarnation = metadata.get(INCARNATION).and_then(|value| {
+        let (restored, forced) = value.to_str().ok()?.split_once('.')?;
+        Some(Incarnation {
+            restored: u64::from_str_radix(restored, 16).ok()?,
+            forced: u64::from_str_radix(forced, 16).ok()?,
+        })
+    });
+    Provenance { origin, incarnation }
 }
 
 pub(crate) fn add_evidence(metadata: &mut MetadataMap, evidence: pb::Evidence) {
@@ -134,20 +172,27 @@ pub(crate) fn check_level(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use super::*;
+
+    fn identity(cluster_id: u64, member_id: u64) -> Identity {
+        let incarnation = Arc::new(|| None);
+        Identity { cluster_id, member_id: MemberId(member_id), origin: None, incarnation }
+    }
 
     #[test]
     fn only_this_member_of_this_cluster_is_reached() {
-        let one = Identity { cluster_id: 0xc, member_id: MemberId(1), origin: None };
-        let two = Identity { cluster_id: 0xc, member_id: MemberId(2), origin: None };
-        let foreign = Identity { cluster_id: 0xd, member_id: MemberId(1), origin: None };
-        assert_eq!(two.check(&one.metadata(MemberId(2))), Ok(MemberId(1)));
-        let refusal = two.check(&foreign.metadata(MemberId(2)));
+        let one = identity(0xc, 1);
+        let two = identity(0xc, 2);
+        let foreign = identity(0xd, 1);
+        assert_eq!(two.check(&one.headers(MemberId(2)).current()), Ok(MemberId(1)));
+        let refusal = two.check(&foreign.headers(MemberId(2)).current());
         assert_eq!(
             refusal,
             Err(Refusal::OtherCluster { from: MemberId(1), ours: 0xc, theirs: 0xd })
         );
-        let refusal = two.check(&one.metadata(MemberId(3)));
+        let refusal = two.check(&one.headers(MemberId(3)).current());
         assert_eq!(
             refusal,
             Err(Refusal::OtherMember { from: MemberId(1), to: MemberId(3), ours: MemberId(2) })
@@ -173,8 +218,7 @@ mod tests {
 
     #[test]
     fn a_member_below_the_protocol_level_is_refused() {
-        let identity = Identity { cluster_id: 0xc, member_id: MemberId(1), origin: None };
-        let current = identity.metadata(MemberId(2));
+        let current = identity(0xc, 1).headers(MemberId(2)).current();
         let released = MetadataMap::new();
         assert_eq!(check_level(&released, MemberId(1), 0), Ok(()));
         assert!(check_level(&released, MemberId(1), 1).is_err());

@@ -23,7 +23,9 @@ use tonic::server::NamedService;
 use tower::Service;
 
 use crate::context::NodeContext;
-use crate::transport::identity::{Refusal, SENDER_HEADER, check_level, read_evidence};
+use crate::transport::identity::{
+    Refusal, SENDER_HEADER, check_level, read_evidence, read_provenance,
+};
 use crate::transport::{fork, loss};
 
 /// The member that has sent a request. [`SenderCheck`] puts it into the request's extensions.
@@ -31,8 +33,8 @@ use crate::transport::{fork, loss};
 pub(crate) struct Sender(pub(crate) MemberId);
 
 /// Wraps a gRPC service, and refuses requests meant for another member or cluster. It also refuses senders
-/// that were removed, were restored from different data, or run a version of kvd that is too old for the
-/// cluster.
+/// that were removed, have [data from another history](crate::incarnation), or run a version of kvd that is
+/// too old for the cluster.
 #[derive(Clone)]
 pub struct SenderCheck<S> {
     pub(crate) context: Arc<NodeContext>,
@@ -71,9 +73,7 @@ fn check(context: &Arc<NodeContext>, request: &mut Request<Body>) -> Result<(), 
     }
     let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
     let from = context.peers.identity.check(&metadata).map_err(|it| refuse(context, &it))?;
-    if (context.options.is_removed)(from) {
-        return Err(peer_removed());
-    }
+    check_history(context, from, &metadata)?;
     fork::check_sender(context, from)?;
     check_level(&metadata, from, (context.options.protocol_level)())
         .map_err(|it| refuse(context, &it))?;
@@ -83,6 +83,37 @@ fn check(context: &Arc<NodeContext>, request: &mut Request<Body>) -> Result<(), 
     *request.headers_mut() = metadata.into_headers();
     request.extensions_mut().insert(Sender(from));
     Ok(())
+}
+
+/// Refuses a sender that was removed, or that a recovery separates from this member. [`crate::incarnation`]
+/// explains the order.
+fn check_history(
+    context: &NodeContext,
+    from: MemberId,
+    metadata: &MetadataMap,
+) -> Result<(), Status> {
+    let ours = context.peers.identity.provenance();
+    let theirs = read_provenance(metadata);
+    if ours.has_other_restore(&theirs) {
+        return Err(refuse(context, &Refusal::OtherOrigin { from }));
+    }
+    if (context.options.is_removed)(from) {
+        return Err(peer_removed());
+    }
+    // Needed for 0.11.0, which sends no incarnation.
+    let is_stranger = ours.is_recovered() && theirs.incarnation.is_none() && !knows(context, from);
+    if is_stranger || ours.differs_from(&theirs) {
+        return Err(refuse(context, &Refusal::OtherOrigin { from }));
+    }
+    Ok(())
+}
+
+/// Returns true if the log lists the member `id`. The store still lists it during its removal, and
+/// `known_peers` after the loss of both.
+fn knows(context: &NodeContext, id: MemberId) -> bool {
+    context.peer(id).is_some()
+        || (context.options.has_started)(id)
+        || context.options.known_peers.iter().any(|peer| peer.id == id)
 }
 
 fn may_be_anonymous(context: &NodeContext, path: &str) -> bool {
@@ -114,9 +145,9 @@ fn refuse(context: &NodeContext, refusal: &Refusal) -> Status {
 }
 
 /// Logs what the operator should do if `refusal` shows that only one of this member and `peer` was restored,
-/// or that they were restored differently. A restore with a new token changes the cluster ID, and one with
-/// the old token changes only the origin. Both sides see the same refusal, so the advice depends on whether
-/// this member has a leader.
+/// or that they were recovered differently. A restore with a new token changes the cluster ID, and any other
+/// recovery only the incarnation. Both sides see the same refusal, so the advice depends on whether this
+/// member has a leader.
 pub(crate) fn advise_on_refusal(context: &NodeContext, peer: MemberId, refusal: PeerRefusal) {
     let (cause, first_step) = match refusal {
         PeerRefusal::OtherOrigin => ("began with different data", ""),
@@ -127,10 +158,17 @@ pub(crate) fn advise_on_refusal(context: &NodeContext, peer: MemberId, refusal: 
         PeerRefusal::OtherMember | PeerRefusal::BelowLevel | PeerRefusal::Removed => return,
     };
     let has_leader = context.status.borrow().leader.is_some();
-    if !context.refusals.allows(&format!("{cause}, leader: {has_leader}")) {
+    let is_stranger = refusal == PeerRefusal::OtherOrigin && context.peer(peer).is_none();
+    if !context.refusals.allows(&format!("{cause}, leader: {has_leader}, stranger: {is_stranger}"))
+    {
         return;
     }
-    let advice = if has_leader {
+    let advice = if is_stranger {
+        "the peer is not a member of this member's cluster. If it is left from before a restore or \
+         --force-new-cluster, stop it, and move its data aside before you add it again. Keep that data, \
+         because it may hold writes that this cluster lacks"
+            .to_owned()
+    } else if has_leader {
         format!(
             "{first_step}this member's cluster is serving, so replace the peer with `kvctl member replace \
              {peer:x}`. Keep the peer's data directory, because it may hold writes that this cluster lacks"
@@ -143,8 +181,8 @@ pub(crate) fn advise_on_refusal(context: &NodeContext, peer: MemberId, refusal: 
             "{first_step}do nothing to this member if it becomes ready. If it does not, and \
              if the others are still serving, replace this member: point kvctl at one of them, and run \
              {}. Keep its data directory, because it may hold writes that they \
-             lack. If no member is serving, start any stopped \
-             members, and see docs/runbooks.md#members-refuse-each-other",
+             lack. If no member is serving, start any stopped members. In that case, or if the others do \
+             not list this member, see docs/runbooks.md#members-refuse-each-other",
             member_replace_command(&name.unwrap_or_default(), own_id.0)
         )
     };

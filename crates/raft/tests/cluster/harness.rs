@@ -136,6 +136,7 @@ impl TestMember {
             force_new_cluster: self.setup.force_new_cluster.then(|| member(self.id.0, true)),
             was_recovered: self.setup.was_recovered,
             origin: None,
+            incarnation: Arc::new(|| None),
             protocol_level: Arc::new(move || level),
             has_started: Arc::new(|_| false),
             is_removed: {

@@ -58,11 +58,11 @@ pub(super) fn set(writer: &mut Writer, store: &Store, next: &BackupState) -> Out
 
 /// Makes the next upload start a new backup history (a separate series of backups) after
 /// `--force-new-cluster`, because the expelled members may keep uploading to the old one. Records that this
-/// store matches the old history up to `revision`. Returns false if the cluster has no backup.
-pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -> Result<bool> {
+/// store matches the old history up to `revision`. Does nothing if the cluster has no backup.
+pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -> Result<()> {
     let mut state = backup(store)?;
     if state.history.is_empty() {
-        return Ok(false);
+        return Ok(());
     }
     let ancestor = [RESTORED_FROM, state.history.as_bytes()].concat();
     // Keep an existing entry. It exists if `--force-new-cluster` is used twice without a backup upload in
@@ -73,5 +73,5 @@ pub(super) fn leave_history(writer: &mut Writer, store: &Store, revision: i64) -
     }
     state.place.clear();
     writer.table_put(Table::Cluster, KEY.into(), state.encode_to_vec().into());
-    Ok(true)
+    Ok(())
 }

@@ -56,6 +56,12 @@ pub fn has_always_been_alone(store: &Store) -> bool {
         && store.table_scan(Table::MembersRemoved).is_empty()
 }
 
+/// Returns true if the store lists a member other than `own_id`, or has ever done so.
+pub(super) fn has_known_others(store: &Store, own_id: MemberId) -> bool {
+    store.table_rows(Table::Members).any(|(id, _)| id[..] != key(own_id))
+        || store.table_len(Table::MembersRemoved) > 0
+}
+
 /// Returns the version that every member supports, or `None` until the first leader has set it.
 pub fn cluster_version(store: &Store) -> Option<String> {
     let version = store.table_get(Table::Cluster, CLUSTER_VERSION)?;

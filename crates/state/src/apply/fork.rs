@@ -6,20 +6,26 @@ use kvd_base::ids::LogIndex;
 use kvd_mvcc::{Position, Revision, copied_record};
 
 use super::applier::ApplierParts;
-use super::{backup, follow, tokens};
+use super::{backup, follow, incarnation, tokens};
 use crate::error::{Result, StartError};
 
-/// Updates the store for `--force-new-cluster`: makes future backups start a new series, ends all logins, and
-/// raises the revision by `bump`. `seconds` is the Unix time to record for the new revision. Returns false if
-/// there was nothing to change.
+/// The inputs of `--force-new-cluster`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ForcedStart {
+    /// How much to raise the revision (`--force-bump-revision`).
+    pub bump: u64,
+    /// The Unix time, in seconds, to record for the raised revision.
+    pub seconds: i64,
+    /// The random number that becomes [`forced`](kvd_raft::Incarnation::forced).
+    pub forced: u64,
+}
+
+/// Updates the store for `--force-new-cluster`: begins a new incarnation, makes future backups start a new
+/// series, ends all logins, and raises the revision.
 ///
 /// Fails if the revision would become too large, or on a storage error.
-pub(super) fn fork(
-    parts: &mut ApplierParts,
-    mut bump: u64,
-    seconds: i64,
-    position: Position,
-) -> Result<bool> {
+pub(super) fn fork(parts: &mut ApplierParts, start: ForcedStart, position: Position) -> Result<()> {
+    let ForcedStart { mut bump, seconds, forced } = start;
     let ApplierParts { writer, store, following, auth, on_applied, .. } = parts;
     let is_copy = follow::is_copy(store)?;
     // `shared_revision` is the last revision at which this store matches the backups made before
@@ -52,17 +58,15 @@ pub(super) fn fork(
             "--force-bump-revision raised the revision; all earlier revisions count as compacted"
         );
     }
-    // The lost members may have ended some of the tokens. Local tokens count as a change too, or the next
-    // start would replay their logins.
-    let had_tokens = !auth.tokens.stored.is_empty() || !auth.tokens.local.is_empty();
+    // The lost members may have ended some of the tokens.
     tokens::delete_rows(writer, auth.tokens.end_all());
-    if !backup::leave_history(writer, store, shared_revision)? && bump == 0 && !had_tokens {
-        return Ok(false);
-    }
+    backup::leave_history(writer, store, shared_revision)?;
+    let (table, key, value) = incarnation::forced_entry(store, forced);
+    writer.table_put(table, key, value);
     let index = position.index;
     writer.end_entry(index);
     writer.commit(position);
     store.flush()?;
     on_applied(LogIndex(index));
-    Ok(true)
+    Ok(())
 }

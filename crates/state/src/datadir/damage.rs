@@ -306,7 +306,7 @@ mod tests {
         restore_files(&config).expect("a start");
         assert_eq!(spare::unreadable(&config.member_dir()), Some(path));
 
-        spare::update(&config.member_dir(), Vec::new()).expect("a new file");
+        spare::update(&config.member_dir(), Vec::new(), None).expect("a new file");
         assert_eq!(spare::unreadable(&config.member_dir()), None);
     }
 }

@@ -11,12 +11,13 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use kvd_base::tasks;
-use kvd_mvcc::{EngineKind, Options, Store, Table};
+use kvd_mvcc::{EngineKind, Options, Position, Store, Table};
 use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
 use super::identity::{Identity, first_8_bytes, write_durably};
 use super::log_location;
+use crate::apply::restored_entry;
 use crate::config::Config;
 use crate::error::{Error, Result, StartError};
 
@@ -58,12 +59,19 @@ pub async fn resolve(
     write(&member_dir, origin).map(|()| Some(origin))
 }
 
-/// Hashes a freshly restored store into `member/origin`, so that members can check that they were all
-/// restored from the same data.
-pub(super) fn record(member_dir: &Path, engine: EngineKind) -> Result<()> {
+/// Hashes a freshly restored store, which is at `position`, into `member/origin` and into its incarnation.
+/// Members can then check that they were all restored from the same data.
+pub(super) fn record(member_dir: &Path, engine: EngineKind, position: Position) -> Result<()> {
     let options = Options { engine, ..Options::default() };
-    let (store, _) = kvd_mvcc::open(&member_dir.join("store"), options)?;
-    let origin = hash(&store);
+    let (store, mut writer) = kvd_mvcc::open(&member_dir.join("store"), options)?;
+    let origin = hash(&store).and_then(|origin| {
+        let (table, key, value) = restored_entry(origin);
+        writer.table_put(table, key, value);
+        writer.commit(position);
+        store.flush()?;
+        Ok(origin)
+    });
+    drop(writer);
     store.close();
     write(member_dir, origin?)
 }

@@ -1,12 +1,14 @@
 //! The file `member/spare`: the facts that a member needs to repair itself.
 //!
 //! It lists the URLs of the other members, because a damaged store cannot supply them. It also holds copies
-//! of the small files that have no checksum and that no peer could supply.
+//! of the small files that have no checksum and that no peer could supply, and of the store's incarnation,
+//! which tells the current members from those of the cluster before a recovery.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use kvd_raft::Incarnation;
 use serde::{Deserialize, Serialize};
 
 use super::{forced, identity, sealed};
@@ -28,6 +30,8 @@ pub struct Peer {
 struct Spare {
     files: BTreeMap<String, String>,
     peers: Vec<Peer>,
+    /// `restored` and `forced`. 0.11.0 drops them when it rewrites the file.
+    incarnation: Option<(u64, u64)>,
 }
 
 fn path(member_dir: &Path) -> PathBuf {
@@ -35,8 +39,9 @@ fn path(member_dir: &Path) -> PathBuf {
 }
 
 /// Writes `member/spare`, which holds what a member needs to repair itself: the URLs of its `peers`, and
-/// copies of `member/identity` and `member/origin`. Does nothing if the file is up to date.
-pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
+/// copies of its `incarnation`, `member/identity` and `member/origin`. Does nothing if the file is up to
+/// date.
+pub fn update(member_dir: &Path, peers: Vec<Peer>, incarnation: Option<Incarnation>) -> Result<()> {
     let before: Option<Spare> = sealed::load(&path(member_dir));
     let files = COPIED
         .into_iter()
@@ -47,7 +52,8 @@ pub fn update(member_dir: &Path, peers: Vec<Peer>) -> Result<()> {
             Some((name.to_owned(), text?))
         })
         .collect();
-    let spare = Spare { files, peers };
+    let incarnation = incarnation.map(|Incarnation { restored, forced }| (restored, forced));
+    let spare = Spare { files, peers, incarnation };
     if before.as_ref() == Some(&spare) { Ok(()) } else { sealed::save(&path(member_dir), &spare) }
 }
 
@@ -81,6 +87,12 @@ fn is_damaged(member_dir: &Path, (name, text): &(String, String)) -> bool {
 /// Returns the other members as this one last knew them, or `None` if `member/spare` cannot be read.
 pub fn saved_peers(config: &Config) -> Option<Vec<Peer>> {
     sealed::load(&path(&config.member_dir())).map(|spare: Spare| spare.peers)
+}
+
+/// Returns the incarnation that this member's store last had, or `None` if `member/spare` has no copy of it.
+pub fn incarnation(config: &Config) -> Option<Incarnation> {
+    let (restored, forced) = sealed::load::<Spare>(&path(&config.member_dir()))?.incarnation?;
+    Some(Incarnation { restored, forced })
 }
 
 /// Returns the other members, from which a damaged store could be fetched. Empty in a single-member cluster.

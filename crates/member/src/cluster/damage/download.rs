@@ -7,7 +7,9 @@ use kvd_api::pb::kvdpeerpb::integrity_client::IntegrityClient;
 use kvd_api::pb::kvdpeerpb::{FetchStoreReply, FetchStoreRequest};
 use kvd_base::ids::MemberId;
 use kvd_mvcc::{DiskSpace, Position, Replacement};
+use kvd_raft::Provenance;
 use kvd_raft::repair::{self, Intake};
+use kvd_state::apply;
 use kvd_state::config::Config;
 use kvd_state::datadir::identity;
 use kvd_state::datadir::spare::Peer;
@@ -16,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status, Streaming};
 
+use super::supply::{OTHER_HISTORY, requester};
 use crate::replica::off_thread::blocking;
 
 /// Time limit for the first chunk of a store download. `CHUNK_LIMIT` applies to each later chunk.
@@ -60,7 +63,16 @@ impl Download<'_> {
         self.request.transfer_id = repair::new_transfer_id();
         let replies = self.open().await?;
         let first = replies.0.as_ref().ok_or_else(silent)?;
+        let ours = requester(&self.request);
+        let supplier = first.supplier;
         if first.is_removed {
+            // A member of the cluster before the recovery may answer at a peer's URL, or at one from
+            // `--initial-cluster`. That cluster's removals do not apply to this one.
+            if ours.is_recovered() && supplier != Some(self.peer.id) {
+                let reason = "it reports that this member was removed, but may be left from before a \
+                              restore or --force-new-cluster";
+                return Err(Error::Refused(reason.to_owned()));
+            }
             identity::mark_removed(self.config)?;
             let what = "the member was removed from the cluster while its store was damaged";
             return Err(StartError::Unrepairable(what.to_owned()).into());
@@ -71,7 +83,12 @@ impl Download<'_> {
             return Err(kvd_mvcc::Error::NoRoom { action, needed, free }.into());
         }
         let intake = Intake::start(move |chunks| {
-            let position = replacement.load(chunks)?;
+            let (position, tables) = replacement.load(chunks)?;
+            // Needed for 0.11.0, which sends its store without comparing the incarnations.
+            let incarnation = Some(apply::incarnation_in(&tables));
+            if supplier.is_none() && ours.differs_from(&Provenance { origin: None, incarnation }) {
+                return Err(Error::Refused(OTHER_HISTORY.to_owned()));
+            }
             Ok((replacement, position))
         });
         if let Err(error) = self.receive(replies, &intake).await {

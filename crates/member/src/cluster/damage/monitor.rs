@@ -226,19 +226,20 @@ pub(super) fn set_metrics(metrics: &Metrics, checks: &Checks) {
     metrics.last_finding.set(checks.last_finding.map_or(0, |(time, _)| time));
 }
 
-/// Keeps the other members' URLs up to date in the `member/spare` file, so that a repair can reach them even
-/// if the store is unreadable. Never returns.
+/// Keeps the other members' URLs and the incarnation up to date in the `member/spare` file, so that a repair
+/// has them even if the store is unreadable. Never returns.
 pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut status = member.raft.subscribe();
         let mut saved = None;
         loop {
-            let peers = peers(&member.store, member.member_id);
+            let incarnation = apply::incarnation(&member.store, member.member_id);
+            let current = (peers(&member.store, member.member_id), incarnation);
             if knows_its_peers(&member) {
-                if saved.as_ref() != Some(&peers) {
+                if saved.as_ref() != Some(&current) {
                     let saving = Arc::clone(&member);
                     match tasks::spawn_blocking(move || save_spare(&saving)).await {
-                        Ok(Ok(())) => saved = Some(peers),
+                        Ok(Ok(())) => saved = Some(current),
                         failure => {
                             tracing::debug!(
                                 ?failure,
@@ -260,7 +261,9 @@ pub fn keep_spare(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// Blocks, and fails on an I/O error.
 pub(super) fn save_spare(member: &MemberContext) -> Result<()> {
     if knows_its_peers(member) {
-        spare::update(&member.config.member_dir(), peers(&member.store, member.member_id))
+        let peers = peers(&member.store, member.member_id);
+        let incarnation = apply::incarnation(&member.store, member.member_id);
+        spare::update(&member.config.member_dir(), peers, incarnation)
     } else {
         Ok(())
     }

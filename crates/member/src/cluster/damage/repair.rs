@@ -159,6 +159,7 @@ impl<'a> Repair<'a> {
             cluster_id,
             from: member_id.0,
             origin: origin::read(&config.member_dir())?,
+            incarnation: spare::incarnation(config),
             purged_index: purged_index.max(marker.damage.purged_index),
             ..FetchStoreRequest::default()
         };

@@ -14,6 +14,7 @@ use kvd_api::pb::kvdpeerpb::{
 };
 use kvd_base::ids::{LogIndex, MemberId};
 use kvd_mvcc::{RevKey, SEGMENT_BYTES_MAX, Store, Summary};
+use kvd_raft::Provenance;
 use kvd_state::apply;
 use kvd_state::datadir::origin;
 use kvd_state::error::{Error, Result};
@@ -24,6 +25,8 @@ use crate::replica::context::MemberContext;
 use crate::replica::off_thread::{blocking, off_thread};
 
 const STRANGER: &str = "it does not know this member, or belongs to another cluster";
+pub(super) const OTHER_HISTORY: &str =
+    "a restore or --force-new-cluster separates its data from this member's";
 
 pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
 
@@ -32,13 +35,20 @@ pub type Chunks = BoxStream<'static, Result<FetchStoreReply, Status>>;
 /// Fails with [`Error::Refused`] if the requester must not use this store. Also fails if the store cannot be
 /// read.
 pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Result<Chunks> {
+    let supplier = Some(member.member_id.0);
+    let ours = Provenance {
+        origin: origin::read(&member.config.member_dir())?,
+        incarnation: apply::incarnation(&member.store, member.member_id),
+    };
+    // The order is that of Raft's own check of a sender.
     if request.cluster_id == member.cluster_id
+        && !ours.has_other_restore(&requester(&request))
         && apply::is_removed(&member.store, MemberId(request.from))
     {
-        let reply = FetchStoreReply { is_removed: true, ..FetchStoreReply::default() };
+        let reply = FetchStoreReply { is_removed: true, supplier, ..FetchStoreReply::default() };
         return Ok(stream::iter([Ok(reply)]).boxed());
     }
-    if let Some(reason) = refusal(member, &request)? {
+    if let Some(reason) = refusal(member, &ours, &request)? {
         return Err(Error::Refused(reason.to_owned()));
     }
     let size_hint = member.store.size_in_use();
@@ -63,8 +73,8 @@ pub async fn send(member: &Arc<MemberContext>, request: FetchStoreRequest) -> Re
         let Part::Chunk(chunk) = parts.recv().await.ok_or_else(ended)? else {
             return Ok(None);
         };
-        let reply =
-            FetchStoreReply { chunk, size_hint: Some(size_hint), ..FetchStoreReply::default() };
+        let size_hint = Some(size_hint);
+        let reply = FetchStoreReply { chunk, size_hint, supplier, ..FetchStoreReply::default() };
         Ok(Some((reply, parts)))
     });
     Ok(chunks.boxed())
@@ -74,13 +84,23 @@ fn ended() -> Error {
     Error::Refused("it has aborted the transfer".to_owned())
 }
 
-fn refusal(member: &MemberContext, request: &FetchStoreRequest) -> Result<Option<&'static str>> {
-    let origins = origin::read(&member.config.member_dir())?.zip(request.origin);
+/// Returns the provenance of the damaged store.
+pub(super) fn requester(request: &FetchStoreRequest) -> Provenance {
+    Provenance { origin: request.origin, incarnation: request.incarnation }
+}
+
+fn refusal(
+    member: &MemberContext,
+    ours: &Provenance,
+    request: &FetchStoreRequest,
+) -> Result<Option<&'static str>> {
     let is_member = request.cluster_id == member.cluster_id
         && MemberId(request.from) != member.member_id
         && apply::member(&member.store, MemberId(request.from))?.is_some();
-    Ok(if !is_member || origins.is_some_and(|(own, other)| own != other) {
+    Ok(if !is_member {
         Some(STRANGER)
+    } else if ours.differs_from(&requester(request)) {
+        Some(OTHER_HISTORY)
     } else if member.store.failure().is_some() {
         Some("its own store has failed")
     } else if *member.tie.is_on.borrow() {

@@ -13,7 +13,7 @@ use kvd_bbolt::{Reader, SnapshotFile};
 use kvd_mvcc::{Builder, EngineKind, Position, RevKey, Revision, Table};
 use prost::Message;
 
-use crate::apply::{RESTORED_FROM, level_entry, store_position};
+use crate::apply::{RESTORED_FROM, level_entry, restored_entry, store_position};
 use crate::auth::{ENABLED, unlock_tables};
 use crate::datadir::directories;
 use crate::datadir::identity;
@@ -186,12 +186,16 @@ impl Restore {
         }
         let import = Import { bump_revision: self.bump_revision, engine: self.engine };
         let position = store_position(position);
-        let entries = members.iter().map(member_entry).collect();
+        let mut entries: Entries = members.iter().map(member_entry).collect();
+        // Several members are restored separately and must agree, so they use a hash of the data instead.
+        if members.len() == 1 {
+            entries.push(restored_entry(recovered::draw_number()?));
+        }
         let store_dir = member_dir.join("store");
         import.run(source, &store_dir, entries, position.clone())?;
         finish(&store_dir, &position)?;
         if members.len() > 1 {
-            origin::record(&member_dir, self.engine)?;
+            origin::record(&member_dir, self.engine, position)?;
         }
         recovered::record(&member_dir)?;
         forced::arm(&member_dir)?;
