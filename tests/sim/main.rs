@@ -21,6 +21,7 @@
 //!      ├ backups    a run of its own, which compares the backup's age with its content
 //!      ├ logs       committed entries never change
 //!      ├ paused     a run of its own: no stale read from a leader that was paused
+//!      ├ recoveries a run of its own, in which old members return after restores and forced starts
 //!      ├ renewals   a run of its own, in which the next leader has missed a lease renewal
 //!      ├ forwarded  a run of its own, in which forwarded renewals are lost, delayed or cut off
 //!      ├ tokens     a run of its own, with logins and the expiry of tokens
@@ -80,6 +81,7 @@ mod once;
 mod operator;
 mod paths;
 mod paused;
+mod recoveries;
 mod renewals;
 mod replay;
 mod seeds;
@@ -178,6 +180,12 @@ scenarios! {
     }
     fn writes_resume_after_a_handover_without_a_successor(): seeds::all(1) {
         blocked_leader => swarm::firewalls::play_blocked_leader,
+    }
+    fn old_members_never_harm_a_recovered_cluster(): seeds::all(3) {
+        returning_members => recoveries::play,
+    }
+    fn an_ignored_incarnation_is_caught(): seeds::all(1) {
+        ignored_incarnation => recoveries::play_without_incarnations,
     }
     fn a_new_leader_learns_of_a_renewal_that_it_missed(): seeds::all(1) {
         missed_renewal => renewals::play,

@@ -22,6 +22,7 @@ use kvd_server::peers::peer_routes;
 use kvd_server::serve::ClientPort;
 use kvd_server::{Server, features};
 use kvd_state::config::{AutoCompaction, Config, Join};
+use kvd_state::datadir::snapshot::Restore;
 use kvd_state::datadir::{damage, forced};
 use kvd_telemetry::metrics::{DetailLevel, Metrics};
 use kvd_tests::member::copy_dir;
@@ -439,6 +440,34 @@ impl Machine {
     pub async fn recover(&mut self, world: &World, recovery: Recovery) -> Result<()> {
         let config = self.config(world, &[self.number], SimDialer::start(self.number, &world.net)?);
         tokio::task::spawn_blocking(move || recovery.run(&config)).await??;
+        self.adopt_restored_log()
+    }
+
+    /// Makes the data of one of the `founders` from a snapshot file, with the usual token.
+    pub async fn restore_snapshot(
+        &mut self,
+        world: &World,
+        founders: &[Place],
+        snapshot: &Path,
+    ) -> Result<()> {
+        let config = self.config(world, founders, SimDialer::start(self.number, &world.net)?);
+        let restore = Restore {
+            snapshot: snapshot.to_owned(),
+            skip_hash_check: false,
+            data_dir: config.data_dir,
+            wal_dir: None,
+            name: config.name,
+            initial_cluster: config.initial_cluster,
+            token: config.initial_cluster_token,
+            bump_revision: 0,
+            engine: config.store.engine,
+        };
+        tokio::task::spawn_blocking(move || restore.run()).await??;
+        self.adopt_restored_log()
+    }
+
+    /// Copies the log that a restore has written to real files onto the simulated disk.
+    fn adopt_restored_log(&mut self) -> Result<()> {
         let mut log = BTreeMap::new();
         for path in kvd_tests::damage::files(&self.wal_dir())? {
             log.insert(path.clone(), std::fs::read(path)?);

@@ -20,6 +20,7 @@ mod panics;
 mod paused;
 mod peers;
 mod phases;
+mod recoveries;
 mod resources;
 mod snapshots;
 mod stalled_watchers;

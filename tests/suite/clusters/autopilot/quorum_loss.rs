@@ -57,6 +57,29 @@ async fn empty_members_join_the_survivor_and_never_act_on_its_flag() -> Result<(
     all_have_the_key(&set).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn expelled_members_set_their_data_aside_and_join_the_survivor() -> Result<()> {
+    let mut set = start().await?;
+    set.members[2].terminate(DEADLINE).await?;
+    put(&set.members[0], "discarded").await?;
+    for member in &mut set.members[..2] {
+        member.kill()?;
+    }
+    set.members[2].add_arguments(&["--force-new-cluster"]);
+    set.start(2)?;
+    set.members[2].wait_ready(DEADLINE).await?;
+    for index in [0, 1] {
+        set.start(index)?;
+        set.members[index].wait_exit(DEADLINE).await?;
+        set.start(index)?;
+    }
+    all_have_the_key(&set).await?;
+    for member in &set.members {
+        ensure!(!has(member, "discarded").await?);
+    }
+    Ok(())
+}
+
 /// Writes the files that the stand-in for kubectl reads.
 fn publish_pods(set: &Set) -> Result<()> {
     let folder = set.folder.path();
