@@ -5,7 +5,10 @@
   {{- mergeOverwrite $settings (index . 1).config | toYaml }}
 {{ end }}
 
-{{/* The chart's settings. files/render.sh replaces @NAME@ with the name of the pod. */}}
+{{/*
+The chart's settings. files/render.sh fills in the pod's @NAME@ and @NAMESPACE@, so that a copy of these objects in
+another namespace has its own addresses and its own backup.
+*/}}
 {{- define "kvd.settings" }}
 {{- $root := index . 0 }}
 {{- $values := index . 1 }}
@@ -18,7 +21,7 @@ data-dir: /var/run/etcd/default.etcd
 listen-peer-urls: {{ $peerScheme }}://0.0.0.0:2380
 listen-client-urls: {{ $clientScheme }}://0.0.0.0:2379
 listen-metrics-urls: http://0.0.0.0:2381
-advertise-client-urls: {{ $clientScheme }}://@NAME@.{{ $name }}.{{ $values.namespace }}.svc:2379
+advertise-client-urls: {{ $clientScheme }}://@NAME@.{{ $name }}.@NAMESPACE@.svc:2379
 initial-advertise-peer-urls: {{ $peerScheme }}://@NAME@.{{ $name }}:2380
 
 initial-cluster-state: auto
@@ -49,7 +52,7 @@ peer-cert-allowed-cn: {{ . }}
 
 {{- with $values.backupTo }}
 backup-to: {{ quote . }}
-backup-owner: {{ list $values.namespace $root.Release.Name $name | join "_" | quote }}
+backup-owner: {{ list "@NAMESPACE@" $root.Release.Name $name | join "_" | quote }}
 {{- $autoRestore := include "kvd.text" $values.autoRestore | default (get $choices "kvd/auto-restore") }}
 {{- if and (eq $autoRestore "true") (not $values.follow.endpoints) }}
 restore-own-backup: true
