@@ -141,7 +141,10 @@ async fn check_first_start(settings: &Settings) -> Result<()> {
         ClusterState::New if knows_members => {
             settings.verify_bootstrap(&SystemResolver).await?;
             if settings.recovery.is_some() {
-                recovery::check_single_member(settings.initial_cluster.len())?;
+                recovery::check_restorer(
+                    &start::peer_urls_by_name(&settings.initial_cluster),
+                    &settings.member.name,
+                )?;
             }
         }
         ClusterState::New | ClusterState::Auto => {}

@@ -1,11 +1,14 @@
-//! Runs `--restore-from` before the first member of a new cluster starts.
+//! Prepares the first member of a new cluster: checks that no running cluster knows it, and runs
+//! `--restore-from`.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use axum::extract::State;
 use http::{HeaderMap, Response};
 use kvd_archiver::Recovery;
+use kvd_base::escape::shell_word;
 use kvd_net::serve::{self, Options, ServedProtocols, Services, limits};
 use kvd_server::Config;
 use kvd_state::datadir::identity;
@@ -17,16 +20,36 @@ use crate::auto::early::Ports;
 /// added to the two election timeouts within which a running cluster contacts its members.
 const CONNECT_MARGIN: Duration = Duration::from_secs(1);
 
+/// How long a founder without other initial members listens for a running cluster. Members probe an
+/// unreachable peer every 100 ms.
+const FOUNDER_LISTENING_TIME: Duration = Duration::from_secs(1);
+
+/// Fails if a running cluster contacts this member, which is about to found a cluster of its own. The first
+/// member of a cluster that has grown lists only itself, so it has no peer to ask about its lost data.
+pub(crate) async fn check_alone(ports: &Ports<'_>, config: &Config) -> anyhow::Result<()> {
+    ensure!(
+        !is_contacted_by_peer(ports, FOUNDER_LISTENING_TIME).await?,
+        "a running cluster is contacting this member, but {} is empty and --initial-cluster lists no other \
+         member, so it would start a second, empty cluster. Use the data directory that it was started \
+         with. If that is lost, run {}, and start this member with the flags that the command prints. If it \
+         was just added, use the flags that `member add` printed. To found a new cluster instead, stop the \
+         old members first",
+        config.data_dir.display(),
+        kvd_api::health::member_replace_command(&config.name, 0)
+    );
+    Ok(())
+}
+
 /// Restores a backup as a single-member cluster. Used when autopilot is off.
 ///
-/// Fails if `--initial-cluster` lists several members, a running cluster contacts this member, or the restore
-/// fails.
+/// Fails if another member must restore, a running cluster contacts this member, or the restore fails.
 pub async fn restore_alone(
     recovery: &Recovery,
     ports: &Ports<'_>,
     config: &mut Config,
 ) -> anyhow::Result<()> {
-    check_single_member(config.initial_cluster.len())?;
+    check_restorer(&config.initial_cluster, &config.name)?;
+    config.initial_cluster.retain(|name, _| *name == config.name);
     ensure!(
         !is_contacted_by_peer(ports, 2 * config.election_timeout + CONNECT_MARGIN).await?,
         "--restore-from: a running cluster is contacting this member, so only this member's data is lost, \
@@ -42,14 +65,22 @@ pub async fn restore_alone(
     restore(recovery, config).await
 }
 
-/// Fails unless there is exactly one initial member, which a restore without autopilot requires.
-pub(crate) fn check_single_member(member_count: usize) -> anyhow::Result<()> {
-    ensure!(
-        member_count == 1,
-        "--restore-from needs a single member or autopilot, because only one member may restore: start one \
-         member and add the others, or run kvutl restore for each"
-    );
-    Ok(())
+/// Fails unless `name` sorts first among the initial `members`. The order of the list is ignored, because it
+/// may differ between the members, and two of them would then restore separate clusters.
+pub(crate) fn check_restorer(
+    members: &BTreeMap<String, Vec<String>>,
+    name: &str,
+) -> anyhow::Result<()> {
+    let Some(first) = members.keys().next().filter(|first| *first != name) else {
+        return Ok(());
+    };
+    anyhow::bail!(
+        "--restore-from: only one member may restore, and that is {first:?}, whose name sorts first in \
+         --initial-cluster. Once it is running, run `kvctl member add {} --peer-urls={}`, and start this \
+         member with the printed --initial-cluster and with --initial-cluster-state=existing",
+        shell_word(name),
+        shell_word(members.get(name).map(|urls| urls.join(",")).unwrap_or_default())
+    )
 }
 
 /// Checks that the backup to restore can be opened, if it is in a local directory. A bucket is not checked,

@@ -57,11 +57,12 @@ async fn complete_config(
         config.join = join;
         config.initial_cluster = peer_urls_by_name(&cluster);
     }
-    if is_first_start
-        && config.join.is_none()
-        && let Some(recovery) = &settings.recovery
-    {
-        recovery::restore_alone(recovery, ports, config).await?;
+    if is_first_start && config.join.is_none() {
+        if let Some(recovery) = &settings.recovery {
+            recovery::restore_alone(recovery, ports, config).await?;
+        } else if config.initial_cluster.len() == 1 && !settings.is_throwaway {
+            recovery::check_alone(ports, config).await?;
+        }
     }
     Ok(auto::start::passive_settings(settings))
 }
@@ -268,6 +269,6 @@ pub fn config(settings: &Settings, security: &Security) -> Config {
     config
 }
 
-fn peer_urls_by_name(cluster: &Members) -> BTreeMap<String, Vec<String>> {
+pub(crate) fn peer_urls_by_name(cluster: &Members) -> BTreeMap<String, Vec<String>> {
     cluster.iter().map(|(name, urls)| (name.clone(), texts(urls))).collect()
 }

@@ -40,6 +40,7 @@ pub fn resolve(assignments: &mut Assignments, from_file: bool) -> Result<Setting
     let mut settings = Settings {
         recovery: super::backup::recovery(&flags, &member)?,
         restore_dry_run: flags.bool("restore-dry-run"),
+        is_throwaway: false,
         member,
         quota_is_auto: flags.text("quota-backend-bytes") == crate::flags::value::AUTO,
         data_dir_is_default: flags.text("data-dir").is_empty(),
@@ -202,6 +203,11 @@ fn apply_cross_flag_rules(settings: &mut Settings, assignments: &mut Assignments
     settings.autopilot =
         autopilot::read(&FlagReader { assignments }, &settings.advertise_peer_urls)?;
     set_initial_cluster(settings, assignments)?;
+    let has_default_address = !assignments.is_set("initial-cluster")
+        && urls::join(&settings.advertise_peer_urls)
+            == table::default_of("initial-advertise-peer-urls");
+    settings.is_throwaway =
+        has_default_address || (FlagReader { assignments }).bool("unsafe-no-fsync");
     let token = &settings.member.initial_cluster_token;
     settings.member.token_is_explicit = *token != table::default_of("initial-cluster-token");
     Ok(())

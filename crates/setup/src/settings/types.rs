@@ -31,6 +31,9 @@ pub struct Settings {
     pub root_password: Option<Secret>,
     /// The backup that a new cluster restores.
     pub recovery: Option<kvd_archiver::Recovery>,
+    /// True if the member has no peer address of its own, or is only for tests. It then founds its cluster
+    /// without listening for peers first.
+    pub is_throwaway: bool,
     /// `--restore-dry-run`.
     pub restore_dry_run: bool,
     /// The migration, backup and autopilot settings. The autopilot settings are filled in when the member
