@@ -15,8 +15,8 @@ pub struct BackupReport {
     /// The name under which this cluster's series of backups is stored in the destination. `None` before the
     /// first upload.
     pub history: Option<String>,
-    /// The `--branch` value that selects this cluster's uploads for a restore. It is set only if a clone of
-    /// the cluster has uploaded to the same series of backups, so that the series has forked.
+    /// The `--branch` value that selects this cluster's uploads for a restore. It is set only if the history
+    /// has forked, because of a clone or a rollback.
     pub branch: Option<String>,
     /// The ID of the encryption key. `None` if the backup is not encrypted.
     pub key: Option<String>,
@@ -49,6 +49,20 @@ pub struct BackupReport {
     pub verification: Option<Verification>,
     /// The latest failed upload or verification.
     pub failure: Option<FailedAction>,
+    /// The other histories in the destination, oldest first. The list may be an hour old.
+    pub other_histories: Vec<OtherHistory>,
+}
+
+/// A history that another cluster, or an earlier one, has written to the same destination.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OtherHistory {
+    /// The name of the history.
+    pub name: String,
+    /// Its `--backup-owner` labels.
+    pub owners: Vec<String>,
+    /// Its first and last restorable revision. `None` without a complete full backup.
+    pub range: Option<RevisionSpan>,
 }
 
 /// The most recent upload, which is a delta or a full backup.

@@ -115,7 +115,6 @@ impl Backup {
         let overdue_problem = is_overdue.then(|| {
             format!("the last full backup dates from {}", kvd_backup::time(state.full_uploaded))
         });
-        let clone_count = self.status.current_audit(&state).map_or(0, |audit| audit.branches);
         let mut conditions = vec![
             self.restorable_condition(settings, &state),
             self.predecessor_condition(settings),
@@ -126,13 +125,7 @@ impl Backup {
                 overdue_problem,
                 BACKUP_FAILURE_REMEDY,
             ),
-            Condition::from_problem(
-                ConditionName::BackupWriters,
-                (clone_count > 0)
-                    .then(|| "a clone of this cluster is writing to the same backup".to_owned()),
-                "Give the clone a different --backup-to. A restore will require --branch: `kvctl \
-                 backup status` shows this cluster's branch.",
-            ),
+            self.writers_condition(settings, &state),
         ];
         conditions.extend(
             settings.verify_interval.map(|interval| self.verification_condition(&state, interval)),
@@ -164,7 +157,8 @@ impl Reporter for Backup {
             reply.backup_settings = Some(settings.into());
             let state = self.state();
             reply.backup_is_stuck = self.status.is_stuck(&state);
-            reply.backup = Some(state);
+            // Without this state, the other members skip this one in the upload order.
+            reply.backup = (!self.has_foreign_history(&state)).then_some(state);
             reply.backup_failure = self.status.failure().map(BackupFailure::from);
         }
     }

@@ -21,6 +21,8 @@ pub struct Settings {
     pub repository: Repository,
     /// The installation's name (`--backup-owner`), with which its histories are labelled.
     pub owner: Option<String>,
+    /// What the member does after the loss of all disks.
+    pub auto_restore: AutoRestore,
     /// The longest time that a change should take to reach the backup.
     pub interval: Duration,
     /// The retention window for point-in-time recovery. `None` keeps everything.
@@ -29,6 +31,17 @@ pub struct Settings {
     pub verify_interval: Option<Duration>,
     /// The upload rate limit in bytes per second. 0 means no limit.
     pub rate: u64,
+}
+
+/// The effect of `--restore-own-backup`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AutoRestore {
+    /// The flag is not set, so an operator runs the restore.
+    Off,
+    /// The member restores its owner's backup.
+    On,
+    /// The flag is set, but the flag with this name takes precedence.
+    OverriddenBy(&'static str),
 }
 
 /// The continuous backup of a member.

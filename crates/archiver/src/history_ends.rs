@@ -55,7 +55,9 @@ impl Uploader {
                 history_ends.push(self.read_own_history_end(state).await?);
                 continue;
             }
-            let summary = Summary::read(&self.settings.to, &self.repository, name).await?;
+            let catalog = Catalog::read(&self.repository, &name).await?;
+            let summary =
+                Summary::read(&self.settings.to, &self.repository, name, &catalog).await?;
             if summary.may_continue(&state.history, state.uploaded) {
                 history_ends.push(HistoryEnd::new(
                     &summary.name,

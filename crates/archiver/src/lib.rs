@@ -4,12 +4,13 @@
 //! |---|---|
 //! | `feature` | holds the settings and the status, and starts the task |
 //! | `recovery` | restores a backup at the first start of a cluster |
-//! | `predecessor` | detects an earlier history with writes that this cluster lacks |
 //! | `schedule` | decides what to upload, and when |
 //! | `uploader` | runs the uploads, and records their progress in the Raft log |
 //! | `upload_order` | decides which member uploads |
 //! | `upload` | writes full backups and deltas |
 //! | `monitor` | audits the destination, and removes expired objects |
+//! | `ownership` | keeps the cluster out of another owner's history |
+//! | `survey` | reports other histories that have missing writes, or would stop a restore |
 //! | `mismatch` | notices members with different keys or destinations |
 //! | `key_file` | notices a key file that has lost the key in use |
 //! | `history_ends` | finds the newest revision in the backup after a quorum loss |
@@ -29,12 +30,13 @@ mod history_ends;
 mod key_file;
 mod mismatch;
 mod monitor;
-mod predecessor;
+mod ownership;
 mod recovery;
 mod report;
 mod requests;
 mod schedule;
 mod status;
+mod survey;
 mod threads;
 mod upload;
 mod upload_order;
@@ -42,5 +44,5 @@ mod upload_rate;
 mod uploader;
 mod verification;
 
-pub use feature::{Backup, Settings};
+pub use feature::{AutoRestore, Backup, Settings};
 pub use recovery::Recovery;

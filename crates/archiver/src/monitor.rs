@@ -11,14 +11,16 @@
 //! audits, and before a problem is reported or an object is removed. A folder costs nothing to list, so every
 //! audit lists all of it.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Ancestors, Audit, Auditor, Catalog, Head, Retention};
+use kvd_backup::{Audit, Auditor, Catalog, Head, Retention};
 use kvd_base::clock::unix_seconds;
 use kvd_state::apply;
 use kvd_state::error::Result;
 
+use crate::feature::AutoRestore;
 use crate::schedule::DELTA_UPLOAD_ACTION;
 use crate::status::{AuditOutcome, FullBackupEpoch};
 use crate::uploader::{Uploader, head};
@@ -42,6 +44,10 @@ const REPAIR_DELAY_MIN: Duration = Duration::from_secs(10);
 const REPAIR_DELAY_DOUBLINGS_MAX: u32 = 8;
 /// After `--force-new-cluster`, the old cluster's histories are listed once in this many audits.
 const AUDITS_PER_ANCESTOR_LISTING: u32 = 60;
+/// The interval between surveys of the other histories.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(3600);
+/// A failed survey is repeated after this many audit periods.
+const AUDITS_PER_SURVEY_RETRY: u32 = 5;
 /// The interval between warnings that objects cannot be removed.
 const WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -70,12 +76,9 @@ struct Monitor<'a> {
     failed_repairs: u32,
     /// The timestamp of the newest object, and when this member first saw it in a listing.
     newest_object_sighting: Option<(i64, Instant)>,
-    ancestors: Ancestors,
+    next_survey_at: Instant,
     next_ancestor_listing_at: Instant,
     warned_at: Option<Instant>,
-    /// True once this process has labelled the history with `--backup-owner`, which may have been set after
-    /// the history began.
-    has_set_owner: bool,
 }
 
 impl Uploader {
@@ -104,7 +107,6 @@ impl Uploader {
 
 impl<'a> Monitor<'a> {
     fn new(uploader: &'a Uploader, history: &str) -> Monitor<'a> {
-        let notice_timeout = 2 * uploader.audit_period() + AUDIT_PERIOD_MIN;
         Monitor {
             uploader,
             auditor: Auditor::new(&uploader.repository, history),
@@ -116,14 +118,9 @@ impl<'a> Monitor<'a> {
             unrestorable_head: None,
             failed_repairs: 0,
             newest_object_sighting: None,
-            ancestors: Ancestors::new(
-                &uploader.repository,
-                history,
-                notice_timeout.as_secs().cast_signed(),
-            ),
+            next_survey_at: Instant::now(),
             next_ancestor_listing_at: Instant::now(),
             warned_at: None,
-            has_set_owner: false,
         }
     }
 
@@ -137,6 +134,12 @@ impl<'a> Monitor<'a> {
             self.epoch = Some(epoch.clone());
         } else if Instant::now() < self.next_audit_at && !self.uploader.backup.status.is_audit_due()
         {
+            return;
+        }
+        let may_write = self.uploader.may_write(state).await;
+        if self.uploader.must_leave_history(state).await {
+            // Another owner's backup says nothing about this cluster's.
+            self.next_audit_at = Instant::now() + AUDIT_PERIOD_MIN;
             return;
         }
         // After a failed audit, check the same upload again instead of the newest one. If the destination's
@@ -163,32 +166,49 @@ impl<'a> Monitor<'a> {
         let needs_delta = audit.as_ref().is_ok_and(|audit| audit.needs_delta);
         let segment_count = catalog.as_ref().map_or(0, |catalog| catalog.segment_count());
         self.publish_audit(epoch, head, audit, segment_count);
-        self.set_owner().await;
-        if let Ok(catalog) = &catalog
-            && let Err(error) = self.uploader.find_predecessor(&state.history, catalog).await
-        {
-            tracing::debug!(%error, "cannot list the other clusters' backups in the destination");
-        }
-        if let Err(error) = self.find_lost_writes().await {
-            tracing::debug!(%error, "cannot check this cluster's earlier backups for writes that \
-                --force-new-cluster lost");
-        }
-        // The remaining steps write to the destination, so only one member performs them.
-        let (Ok(catalog), Some(preceding_members)) =
-            (catalog, self.uploader.preceding_uploaders(state))
-        else {
-            return;
-        };
+        let Ok(catalog) = catalog else { return };
         let retention = self.retention(&catalog);
-        if !self.uploader.are_all_absent(&preceding_members).await {
-            return;
+        // Only one member writes to the destination.
+        let is_in_charge = match (may_write, self.uploader.preceding_uploaders(state)) {
+            (Ok(may_write), Some(preceding)) => {
+                may_write && self.uploader.are_all_absent(&preceding).await
+            }
+            (Ok(_), None) => false,
+            (Err(error), _) => {
+                tracing::warn!(%error, "cannot check the --backup-owner of the backup; trying again");
+                false
+            }
+        };
+        let answers_notices = is_in_charge && retention.idle_seconds > 0;
+        let has_notice = self.check_other_histories(&catalog, answers_notices).await.unwrap_or_else(|error| {
+            tracing::debug!(%error, "cannot list the other clusters' backups in the destination");
+            false
+        });
+        if is_in_charge {
+            self.maintain(&catalog, head, retention, needs_delta || has_notice).await;
         }
-        if needs_delta || retention.idle_seconds > 0 && self.has_expiry_notice(&catalog).await {
+        if let Err(error) = self.survey_if_due(&catalog, is_restorable).await {
+            tracing::debug!(%error, "cannot read the other backup histories in the destination");
+        }
+    }
+
+    /// Performs the steps of an audit that write to the history.
+    async fn maintain(
+        &mut self,
+        catalog: &Catalog,
+        head: Head,
+        retention: Retention,
+        needs_delta: bool,
+    ) {
+        if needs_delta {
             let result = self.upload_heartbeat_delta(head).await;
             let status = &self.uploader.backup.status;
             status.record_outcome(&self.uploader.member.metrics, DELTA_UPLOAD_ACTION, &result);
         }
-        if let Err(error) = self.clean_up(&catalog, head, retention, is_restorable).await
+        if let Err(error) = self.notify_ancestors(catalog).await {
+            tracing::debug!(%error, "cannot write a notice for the cluster that this one was restored from");
+        }
+        if let Err(error) = self.clean_up(catalog, head, retention).await
             && self.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL)
         {
             // The backup itself still works. The bucket may have a retention lock that forbids deletion.
@@ -254,37 +274,62 @@ impl<'a> Monitor<'a> {
         self.next_audit_at = Instant::now();
     }
 
-    /// Periodically checks for writes that `--force-new-cluster` lost. Between those checks, it only drops
-    /// findings about histories that have been deleted.
-    async fn find_lost_writes(&mut self) -> Result<()> {
-        if Instant::now() < self.next_ancestor_listing_at {
-            return self.uploader.forget_deleted_ancestors().await;
+    /// Repeats the checks of other histories that are due. `catalog` is the listing of the cluster's history,
+    /// which a restore can choose only if it `is_restorable`.
+    async fn survey_if_due(&mut self, catalog: &Catalog, is_restorable: bool) -> Result<()> {
+        let period = self.uploader.audit_period();
+        let history = self.auditor.history();
+        if is_restorable && Instant::now() >= self.next_survey_at {
+            self.next_survey_at = Instant::now() + period * AUDITS_PER_SURVEY_RETRY;
+            self.uploader.survey(history, catalog).await?;
+            self.next_survey_at = Instant::now() + SURVEY_INTERVAL;
         }
-        self.uploader.find_lost_writes().await?;
-        self.next_ancestor_listing_at =
-            Instant::now() + self.uploader.audit_period() * AUDITS_PER_ANCESTOR_LISTING;
+        self.uploader.find_predecessors(history, catalog)?;
+        if Instant::now() >= self.next_ancestor_listing_at {
+            self.uploader.find_lost_writes().await?;
+            self.next_ancestor_listing_at = Instant::now() + period * AUDITS_PER_ANCESTOR_LISTING;
+        }
         Ok(())
     }
 
-    async fn set_owner(&mut self) {
-        if !self.has_set_owner {
-            match self.uploader.set_owner(self.auditor.history()).await {
-                Ok(()) => self.has_set_owner = true,
-                Err(error) => tracing::warn!(%error, "cannot record --backup-owner; trying again"),
-            }
+    /// Lists the names of the histories, but only if this member `answers_notices`, somebody has asked for
+    /// the status, or a finding ends with the deletion of a history. A change makes the survey due. Returns
+    /// true if this member must answer a notice with an upload.
+    async fn check_other_histories(
+        &mut self,
+        catalog: &Catalog,
+        answers_notices: bool,
+    ) -> Result<bool> {
+        let Uploader { backup, repository, settings, .. } = self.uploader;
+        let history = self.auditor.history();
+        let survey = backup.survey(history);
+        let has_finding = !backup.status.lost_writes.lock().is_empty()
+            || backup.predecessor_condition(settings).is_bad()
+            || settings.auto_restore == AutoRestore::On
+                && survey.as_ref().is_some_and(|last| !last.is_chosen);
+        let was_reported = backup.status.was_reported.swap(false, Ordering::Relaxed);
+        if !answers_notices && !was_reported && !has_finding {
+            return Ok(false);
         }
+        let mut names = repository.histories().await?;
+        names.retain(|name| name != history);
+        backup.status.lost_writes.lock().retain(|(name, ..)| names.contains(name));
+        if survey.is_some_and(|last| !last.others.iter().map(|other| &other.name).eq(&names)) {
+            self.next_survey_at = Instant::now();
+        }
+        if !answers_notices {
+            return Ok(false);
+        }
+        let notice = repository.last_notice(history, &names).await?;
+        Ok(notice.is_some() && notice >= catalog.last_written())
     }
 
-    /// Returns true if a cluster that was restored from this history has announced that it will delete the
-    /// history unless a newer segment appears.
-    async fn has_expiry_notice(&self, catalog: &Catalog) -> bool {
-        match kvd_backup::last_notice(&self.uploader.repository, self.auditor.history()).await {
-            Ok(notice) => notice.is_some() && notice >= catalog.last_written(),
-            Err(error) => {
-                tracing::debug!(%error, "cannot list the other clusters' backups in the destination");
-                false
-            }
+    /// Asks the clusters that this one was restored from to show whether they are alive.
+    async fn notify_ancestors(&self, catalog: &Catalog) -> Result<()> {
+        for (ancestor, _) in apply::ancestors(&self.uploader.member.store) {
+            self.uploader.repository.notify(self.auditor.history(), catalog, &ancestor).await?;
         }
+        Ok(())
     }
 
     /// Shows that the history is in use by uploading a delta, even an empty one. Does nothing if there has
@@ -357,7 +402,6 @@ impl<'a> Monitor<'a> {
         catalog: &Catalog,
         head: Head,
         retention: Retention,
-        is_restorable: bool,
     ) -> Result<()> {
         // Delete objects only after a complete listing. If a partial listing shows expired objects, schedule
         // a complete listing instead.
@@ -377,28 +421,6 @@ impl<'a> Monitor<'a> {
             && !self.auditor.expired(catalog, head, retention).await?.is_empty()
         {
             self.schedule_full_listing();
-        }
-        // Keep the histories that this cluster was restored from while its own history is broken, because
-        // they may be the only usable backup.
-        if is_restorable { self.expire_ancestors(catalog, retention).await } else { Ok(()) }
-    }
-
-    /// Removes the histories that this cluster was restored from, once they have expired and no cluster
-    /// writes to them.
-    async fn expire_ancestors(&mut self, catalog: &Catalog, retention: Retention) -> Result<()> {
-        let mut ancestors = apply::ancestors(&self.uploader.member.store);
-        ancestors.retain(|(name, _)| name != self.auditor.history());
-        for (position, (history, fork)) in ancestors.iter().enumerate() {
-            let successor = ancestors.get(position + 1).map(|(name, _)| name.as_str());
-            let objects =
-                self.ancestors.expire(history, successor, *fork, catalog, retention).await?;
-            if objects > 0 {
-                tracing::info!(
-                    history,
-                    objects,
-                    "removed the expired backup history that this cluster was restored from"
-                );
-            }
         }
         Ok(())
     }

@@ -145,8 +145,9 @@ impl Recovery {
             if self.owner.is_none() {
                 return Ok(true);
             }
-            let mut histories = succession::summaries(&self.from, &self.repository()?).await?;
-            histories.retain(|history| history.owner == self.owner);
+            let repository = self.repository()?;
+            let histories =
+                succession::summaries(&self.from, &repository, self.owner.as_ref()).await?;
             Ok(succession::choose_own(&histories)?.is_some())
         })
     }
@@ -194,15 +195,15 @@ impl Recovery {
         Ok(())
     }
 
-    /// Opens the history that the user selected. If the user selected none and wants the newest state, opens
-    /// the history that superseded all others. Also returns the highest revision in any history, because
-    /// clients may have seen that revision.
+    /// Opens the history that the user selected. If the user selected none, opens the owner's history that
+    /// superseded its others, or else the only one with keys. Also returns the highest revision in any of
+    /// those histories, because clients may have seen that revision.
     pub async fn open(&self) -> Result<(History, i64)> {
         let repository = self.repository()?;
         let keys = repository.keys().clone();
-        let mut histories = succession::summaries(&self.from, &repository).await?;
+        let mut histories =
+            succession::summaries(&self.from, &repository, self.owner.as_ref()).await?;
         let default_history = if self.owner.is_some() {
-            histories.retain(|history| history.owner == self.owner);
             Some(succession::choose_own(&histories)?.ok_or_else(|| {
                 StartError::Config(
                     "cannot restore: the destination no longer contains a backup labelled with this \
@@ -210,8 +211,6 @@ impl Recovery {
                         .to_owned(),
                 )
             })?)
-        } else if self.target == Target::Newest {
-            succession::newest(&histories)
         } else {
             None
         };
@@ -222,23 +221,23 @@ impl Recovery {
         };
         let history = History::open(&repository, choice)
             .await
-            .map_err(|error| add_unreadable_histories(error, &histories))?;
-        if self.history.is_none() {
+            .map_err(|error| add_details(error, &histories))?;
+        if self.owner.is_some() {
             for older in
                 histories.iter().filter(|other| other.name != history.name && other.revision > 1)
             {
                 tracing::warn!(
                     chosen = history.name,
                     passed_over = %older,
-                    "the destination has backups from several clusters. If the chosen backup came from a \
-                     restore drill, restore again and select the right one with --restore-history"
+                    "this --backup-owner has backups from several clusters. If the chosen backup came from \
+                     a restore drill, restore again with --restore-from and --restore-history"
                 );
             }
         }
         // Also read the histories at `--backup-to`. If they show a cluster that was already restored with
         // these flags, restoring again would discard its writes.
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
-            match succession::summaries(to, &Repository::new(to.open()?, keys)).await {
+            match succession::summaries(to, &Repository::new(to.open()?, keys), None).await {
                 Ok(summaries) => histories.extend(summaries),
                 // This is only a warning: the user may be restoring from a second copy of the backup
                 // precisely because `--backup-to` is down.
@@ -266,15 +265,18 @@ fn new_runtime() -> Result<tokio::runtime::Runtime> {
         .map_err(|error| Error::Internal(format!("cannot start a thread: {error}")))
 }
 
-/// If `error` asks the user to choose a history, appends the reason why each unreadable history cannot be
-/// read, such as a wrong key.
-fn add_unreadable_histories(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
+/// If `error` asks the user to choose a history, appends where each history's data came from, or why it
+/// cannot be read, such as a wrong key.
+fn add_details(error: kvd_backup::Error, histories: &[Summary]) -> kvd_backup::Error {
     let kvd_backup::Error::Unrestorable(message) = error else {
         return error;
     };
     let reasons = histories.iter().filter_map(|history| {
-        let cause = history.unreadable.as_ref()?;
-        Some(format!("{} cannot be read: {cause}", history.name))
+        let name = &history.name;
+        Some(match &history.unreadable {
+            Some(cause) => format!("{name} cannot be read: {cause}"),
+            None => format!("{name} began as a copy or successor of {}", history.parent()?),
+        })
     });
     let lines = Vec::from_iter(std::iter::once(message).chain(reasons));
     kvd_backup::Error::Unrestorable(lines.join("\n"))

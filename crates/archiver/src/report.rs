@@ -1,13 +1,15 @@
 //! The state of the continuous backup, for `/v1/backup` and the metrics.
 
+use std::sync::atomic::Ordering;
+
 use futures_util::future::BoxFuture;
 use kvd_api::backup::{
-    BackupReport, FailedAction, FullBackup, LastUpload, RevisionSpan, Verification,
+    BackupReport, FailedAction, FullBackup, LastUpload, OtherHistory, RevisionSpan, Verification,
 };
 use kvd_api::health::member_name;
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::StandingRequest;
-use kvd_backup::{KeyId, RestorableRange};
+use kvd_backup::{KeyId, Overview, RestorableRange};
 use kvd_member::cluster::members;
 use kvd_state::apply;
 use kvd_state::error::Result;
@@ -24,6 +26,10 @@ fn to_span(range: &RestorableRange) -> RevisionSpan {
         from: range.from,
         until: range.until,
     }
+}
+
+fn to_other_history(Overview { name, owners, range, .. }: Overview) -> OtherHistory {
+    OtherHistory { name, owners, range: range.as_ref().map(to_span) }
 }
 
 /// Returns the gap between two consecutive restorable ranges, which is the revisions that neither contains.
@@ -71,6 +77,7 @@ impl Backup {
         Box::pin(async {
             match &self.settings {
                 Some(settings) => {
+                    self.status.was_reported.store(true, Ordering::Relaxed);
                     Ok(json!(self.build_report(settings, self.last_failure().await?)))
                 }
                 None => Ok(json!({ "enabled": false })),
@@ -106,12 +113,15 @@ impl Backup {
         let replaced_key = self.describe_replaced_key(settings.repository.keys());
         let is_key_replaced = replaced_key.is_some();
         let settings_problem = replaced_key.or_else(|| Some(self.mismatch()?.cause));
+        let is_pending =
+            failure.is_none() && state.proved == 0 && self.status.awaits_first_full_backup();
         let problem = match (settings_problem, self.status.restorability(&state)) {
             (Some(cause), _) => Some(cause),
-            (None, Restorability::Broken { cause, .. }) => Some(cause),
+            (None, Restorability::Broken { cause, .. }) if !is_pending => Some(cause),
             _ => None,
         };
         let ranges = self.status.ranges(&state);
+        let others = self.survey(&state.history).into_iter().flat_map(|survey| survey.others);
         let key_id = settings.repository.keys().current();
         BackupReport {
             enabled: true,
@@ -151,6 +161,7 @@ impl Backup {
                 error: omit_empty(&state.proof_failure),
             }),
             failure,
+            other_histories: others.map(to_other_history).collect(),
         }
     }
 

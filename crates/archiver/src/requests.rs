@@ -132,7 +132,11 @@ impl Uploader {
             self.check_settings_match().await?;
         }
         let state = self.state()?;
-        if self.has_started_history(&state) { Ok(()) } else { self.begin_history(&state).await }
+        let must_leave = !self.may_write(&state).await? && self.must_leave_history(&state).await;
+        if must_leave || !self.has_started_history(&state) {
+            self.begin_history(&state).await?;
+        }
+        self.check_may_write(&self.state()?).await
     }
 
     async fn wait_for_audit(&self) -> Result<()> {

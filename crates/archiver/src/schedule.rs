@@ -150,7 +150,12 @@ impl Uploader {
                 continue;
             }
             let Some(preceding_members) = self.preceding_uploaders(&state) else { continue };
-            let job = if !self.has_started_history(&state)
+            let is_foreign = self.backup.has_foreign_history(&state);
+            if is_foreign && !self.must_leave_history(&state).await {
+                continue;
+            }
+            let job = if is_foreign
+                || !self.has_started_history(&state)
                 || self.backup.status.needs_new_history(&state)
             {
                 BackupJob::Begin
@@ -165,7 +170,12 @@ impl Uploader {
             // wait only for a limited time, because that member may be unable to reach the destination.
             let is_first_backup_overdue =
                 state.number == 0 && self.have_turns_expired(&preceding_members, started_at);
-            if !is_first_backup_overdue && !self.are_all_absent(&preceding_members).await {
+            let is_first = if is_foreign {
+                self.lack_backup_settings(&preceding_members).await
+            } else {
+                is_first_backup_overdue || self.are_all_absent(&preceding_members).await
+            };
+            if !is_first {
                 continue;
             }
             let result = match job {

@@ -6,13 +6,15 @@ use std::time::{Duration, Instant};
 
 use kvd_api::pb::kvdcommandpb::BackupState;
 use kvd_api::pb::kvdpeerpb::BackupFailure;
-use kvd_backup::{Audit, RestorableRange};
+use kvd_backup::{Audit, Overview, RestorableRange};
 use kvd_base::clock::unix_seconds;
 use kvd_state::error::Result;
 use kvd_telemetry::metrics::Metrics;
 use parking_lot::Mutex;
 
 use crate::mismatch::SettingsMismatch;
+use crate::ownership::Ownership;
+use crate::survey::Survey;
 
 /// The interval between warnings about the same fault.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -125,9 +127,12 @@ pub(crate) struct Status {
     missed_changes: Mutex<Vec<(u64, Instant)>>,
     /// The `BackupState::number` at which this member last failed to upload a delta, or 0.
     stuck_state_number: AtomicU64,
-    /// The name and description of each backup history that an earlier cluster left behind. They are reported
-    /// if this cluster started empty, because it should perhaps have been restored from one of them.
-    pub(crate) predecessors: Mutex<Vec<(String, String)>>,
+    pub(crate) ownership: Mutex<Option<Ownership>>,
+    pub(crate) survey: Mutex<Option<Survey>>,
+    /// True if somebody has asked for the status, so that the next audit checks whether the survey is stale.
+    pub(crate) was_reported: AtomicBool,
+    /// If this cluster started empty, the earlier histories that it should perhaps have been restored from.
+    pub(crate) predecessors: Mutex<Vec<Overview>>,
     /// The histories that contain writes lost by `--force-new-cluster`, each with the first and last lost
     /// revision.
     pub(crate) lost_writes: Mutex<Vec<(String, i64, i64)>>,
@@ -155,6 +160,9 @@ impl Default for Status {
             missed_changes: Mutex::default(),
             stuck_state_number: AtomicU64::new(0),
             lost_writes: Mutex::default(),
+            ownership: Mutex::default(),
+            survey: Mutex::default(),
+            was_reported: AtomicBool::new(false),
             predecessors: Mutex::default(),
             history_ends: Mutex::default(),
             mismatch: Mutex::default(),
@@ -335,6 +343,22 @@ impl Status {
     pub(crate) fn has_unusable_objects(&self) -> bool {
         let audit_outcome = self.audit_outcome.lock();
         audit_outcome.as_ref().is_some_and(|(it, _)| it.audit.is_ok() && it.problem().is_some())
+    }
+
+    /// Returns the last audit of the cluster's history, or `None` if it failed.
+    pub(crate) fn last_audit(&self, state: &BackupState) -> Option<Audit> {
+        let audit_outcome = self.audit_outcome.lock();
+        let (outcome, _) = audit_outcome.as_ref()?;
+        outcome.audit.clone().ok().filter(|_| outcome.epoch.history == state.history)
+    }
+
+    /// Returns true if the last audit found nothing to restore, and ran before the history's first full
+    /// backup was complete.
+    pub(crate) fn awaits_first_full_backup(&self) -> bool {
+        self.audit_outcome.lock().as_ref().is_some_and(|(outcome, _)| {
+            let (_, _, full_bytes) = outcome.epoch.full_backup;
+            full_bytes == 0 && outcome.audit.as_ref().is_ok_and(|audit| audit.ranges.is_empty())
+        })
     }
 
     /// Returns the last audit, or `None` if it failed or predates the newest full backup.

@@ -54,6 +54,11 @@ impl Uploader {
     }
 
     /// Returns true if each of these members is unreachable or has no backup configured.
+    pub(crate) async fn lack_backup_settings(&self, members: &[MemberId]) -> bool {
+        self.no_status_matches(members, |answer| answer.backup_settings.is_some()).await
+    }
+
+    /// Like [`Uploader::lack_backup_settings`], but a member to which the history is foreign is absent too.
     pub(crate) async fn are_all_absent(&self, members: &[MemberId]) -> bool {
         self.no_status_matches(members, |answer| answer.backup.is_some()).await
     }

@@ -125,14 +125,6 @@ impl Uploader {
         self.settings.keep.map(|keep| i64::try_from(keep.as_secs()).unwrap_or(i64::MAX))
     }
 
-    /// Labels a history with `--backup-owner`, if that is set.
-    pub(crate) async fn set_owner(&self, history: &str) -> Result<()> {
-        if let Some(owner) = &self.settings.owner {
-            self.repository.set_owner(history, owner).await?;
-        }
-        Ok(())
-    }
-
     pub(crate) fn upload_context(&self, history: &str) -> UploadContext {
         UploadContext {
             member: Arc::clone(&self.member),
@@ -152,6 +144,9 @@ impl Uploader {
         is_last_candidate: bool,
     ) -> Result<()> {
         let _guard = self.delta_upload_lock.lock().await;
+        if !self.may_write(state).await? {
+            return Ok(());
+        }
         if self.state()?.link != state.link {
             return Ok(()); // another upload was faster
         }
@@ -231,6 +226,7 @@ impl Uploader {
         if !self.member.store.has_changed(state.revision, state.index) {
             return Ok(());
         }
+        self.check_may_write(&state).await?;
         if MemberId(state.member) != self.member.member_id
             && !self.repository.histories().await?.contains(&state.history)
         {
@@ -313,6 +309,10 @@ impl Uploader {
     /// Starts a history. If this member has no backup state but another member does, adopts that state
     /// instead.
     pub(crate) async fn begin_history(&self, state: &BackupState) -> Result<()> {
+        // A member of 0.11.0 may have added this member's label since it was read.
+        if self.backup.has_foreign_history(state) && self.claim(&state.history).await? {
+            return Ok(());
+        }
         if state.number > 0 {
             return self.upload_first_backup(state).await;
         }
@@ -376,16 +376,20 @@ impl Uploader {
         } else {
             (previous_state.history.clone(), previous_state.link)
         };
-        self.set_owner(&history).await?;
+        if let Some(owner) = &self.settings.owner
+            && is_new_history
+        {
+            self.repository.set_owner(&history, owner).await?;
+        }
         let full_backup = self.begin_full_backup(previous_state, parent).await?;
         let segment = full_backup.segment;
         let own_id = self.member.member_id;
         let is_chain_recorded = self
             .update_state(|state| {
                 let mut next_state = state_after_upload(state, &segment, own_id);
-                // Discard the last verification's result, which concerned another destination, or the cluster
-                // before `--force-new-cluster`.
-                if !self.has_started_history(state) {
+                // Discard the last verification's result, which concerned another destination or owner, or
+                // the cluster before `--force-new-cluster`.
+                if !self.has_started_history(state) || self.backup.has_foreign_history(state) {
                     next_state.proved = 0;
                     next_state.proved_revision = 0;
                     next_state.proof_failure.clear();
@@ -420,6 +424,7 @@ impl Uploader {
         let state = self.state()?;
         if scheduled_from
             .is_some_and(|previous_state| state.full_uploaded != previous_state.full_uploaded)
+            || !self.may_write(&state).await?
         {
             return Ok(());
         }

@@ -91,6 +91,9 @@ struct Replayed {
 /// Fails if the backup is damaged, differs from this member's data, or cannot be read.
 pub(crate) async fn verify(uploader: &Uploader, scope: Scope) -> Result<()> {
     let _guard = uploader.verification_lock.lock().await;
+    if !uploader.may_write(&uploader.state()?).await? {
+        return Ok(());
+    }
     // A verification first uploads the latest changes. If this member had a different key or destination, the
     // other members could not read that upload, so compare the settings first.
     if uploader.backup.status.restorability(&uploader.state()?) != Restorability::Restorable {

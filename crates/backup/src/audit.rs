@@ -9,6 +9,7 @@ use std::sync::Arc;
 use crate::catalog::{Catalog, DamageMark};
 use crate::error::{Error, Result};
 use crate::legacy_keys::LegacyKeys;
+use crate::lineage::Branch;
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Planner, RestorableRange};
@@ -110,19 +111,29 @@ impl Auditor {
         self.decrypted_full_backups.retain(|id| listed_ids.contains(id));
         self.unreadable_ids.retain(|id| listed_ids.contains(id));
         self.unreadable_ids.extend(self.legacy_keys.undecryptable_segment_ids(catalog).await?);
-        let needs_delta = needs_delta(catalog, head);
-        let mut cause = None;
+        let is_clone = |branch: &&Branch| {
+            !branch.is_only_ahead || branch.end.segment.revision > self.cluster_revision
+        };
+        let default_planner = Planner::new(catalog, None);
+        let has_forked = default_planner.rival_branches().any(|branch| is_clone(&branch));
+        let mut needs_delta = needs_delta(catalog, default_planner, head);
         let active_since = catalog.last_written().unwrap_or(0) - ACTIVE_CLONE_SECONDS;
+        let mut branches = 0;
+        let own_planner = Planner::new(catalog, Some(head.id));
+        for clone in own_planner.branches().iter().filter(is_clone) {
+            branches += usize::from(clone.end.written > active_since && !clone.has_ended_first);
+            // Without an upload since the clone's first one, the clone would take this cluster for stopped.
+            needs_delta |= own_planner.newest().is_some_and(|own| own.written <= clone.began);
+        }
+        drop(own_planner);
+        let mut cause = None;
         // Each round excludes one more unreadable segment, until a plan works or none is left.
         loop {
             let planner = self.planner(catalog, head);
-            let clones = Vec::from_iter(planner.branches().iter().filter(|branch| {
-                !branch.is_only_ahead || branch.end.segment.revision > self.cluster_revision
-            }));
             let mut audit = Audit {
                 ranges: planner.ranges(),
-                branches: clones.iter().filter(|branch| branch.end.written > active_since).count(),
-                has_forked: !clones.is_empty(),
+                branches,
+                has_forked,
                 needs_delta,
                 ..Audit::default()
             };
@@ -391,13 +402,13 @@ fn descends_from(parent_by_id: &HashMap<u64, u64>, id: u64, ancestor: u64) -> bo
 /// Returns true if this cluster must upload a delta to distinguish its uploads from a clone's. There are two
 /// cases: a restore would neither choose `head` nor offer it as a branch, or a clone has uploaded so much
 /// later than `head` that this cluster will soon appear to have stopped.
-fn needs_delta(catalog: &Catalog, head: Head) -> bool {
+fn needs_delta(catalog: &Catalog, default_planner: Planner, head: Head) -> bool {
     let is_head =
         |stored: &&Arc<StoredSegment>| stored.segment.id == head.id && stored.is_finished();
     let Some(head_segment) = catalog.segments.iter().find(is_head) else {
         return false;
     };
-    let lineage = Planner::new(catalog, None).lineage;
+    let lineage = default_planner.lineage;
     let branch_ends = lineage.branches.iter().map(|branch| &branch.end);
     let lineage_ends: Vec<_> = lineage.head.iter().chain(branch_ends).collect();
     !lineage_ends.is_empty() && !lineage_ends.iter().any(is_head)

@@ -1,4 +1,4 @@
-//! Groups the listed objects of a backup history into segments, damage marks and expiry notices.
+//! Groups the listed objects of a backup history into segments, damage marks and notices.
 
 mod builder;
 
@@ -12,8 +12,7 @@ use crate::repository::Repository;
 use crate::segment::{Kind, Segment};
 use crate::stored::StoredSegment;
 
-/// The subfolder in which a cluster announces that it will delete a history that it was restored from. See
-/// the `ancestors` module.
+/// The subfolder of a history that holds its [notices](crate::notices).
 pub(crate) const NOTICES_FOLDER: &str = "expires";
 /// The subfolder of a history that holds its [damage marks](DamageMark).
 const MARKS_FOLDER: &str = "damaged";
@@ -53,7 +52,7 @@ pub struct Catalog {
     pub(crate) marks: Vec<DamageMark>,
     /// The temporary files of unfinished writes to a `file://` destination.
     pub(crate) temporary_files: Vec<ListedObject>,
-    /// When each expiry notice was written, keyed by the ancestor history that it concerns.
+    /// When each notice was written, keyed by the ancestor history that it concerns.
     pub(crate) notices: HashMap<String, i64>,
 }
 

@@ -5,9 +5,6 @@
 
 use std::fmt;
 
-use crate::catalog::Catalog;
-use crate::segment::Kind;
-
 const PREFIX: &str = "forced=";
 
 /// How much of the old cluster's history the surviving member had when it was forced into a new cluster.
@@ -15,7 +12,7 @@ const PREFIX: &str = "forced=";
 pub struct Fork {
     /// The surviving member's revision, before the recovery increased it.
     pub revision: i64,
-    /// The log index of the last upload that is recorded in the survivor's log.
+    /// The log index of the last upload that is recorded in the survivor's log. Needed for 0.11.0.
     pub last_upload_index: u64,
 }
 
@@ -26,15 +23,6 @@ impl Fork {
         let numbers = str::from_utf8(text).ok()?.strip_prefix(PREFIX)?;
         let (revision, index) = numbers.split_once(',')?;
         Some(Fork { revision: revision.parse().ok()?, last_upload_index: index.parse().ok()? })
-    }
-
-    /// Returns true if the forked cluster certainly has every change in `parent`. Comparing revisions is not
-    /// enough: user changes create no revision, and a deposed leader's log may end with different writes.
-    pub(crate) fn includes_all_changes_of(&self, parent: &Catalog) -> bool {
-        parent.last_revision() <= self.revision
-            && parent.segments().iter().all(|it| {
-                it.segment.kind == Kind::Full || it.segment.index <= self.last_upload_index
-            })
     }
 }
 

@@ -8,7 +8,8 @@
 //!             full/NAME.000001.last        the last chunk: without it, the backup does not count
 //!             part/NAME.000000.last        the changes since the segment before
 //!             damaged/INDEX-ID             a note that a verification found a segment lost or damaged
-//!             expires/OTHER                a notice that this cluster is going to remove the history OTHER
+//!             expires/OTHER                a notice that this cluster was restored from the history OTHER
+//! URL/owners/OWNER/HISTORY                 a label: the history belongs to this `--backup-owner`
 //!
 //! NAME = INDEX-REVISION-SINCE-SECONDS-PARENT-ID
 //!        log index and revision at its end; the revision that it begins after;
@@ -32,8 +33,9 @@
 //! decides which of the two becomes the next parent, and the other is ignored.
 //!
 //! A *history* belongs to one cluster. Its name is in the replicated state, and a restored cluster begins
-//! another one. If a data directory was copied and both clusters run, both continue the same history, each
-//! with segments of its own. A restore then asks which of the [branches](Planner::branches) is meant.
+//! another one. A cluster deletes only from its own history. If a data directory was copied or rolled back,
+//! and the owner is the same, both clusters continue one history, each with segments of its own. A restore
+//! then asks which of the [branches](Planner::branches) is meant.
 //! An idle cluster uploads empty deltas to keep its branch visible, and to show that its history is in use.
 //!
 //! # One planner
@@ -58,7 +60,6 @@
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod ancestors;
 mod audit;
 mod catalog;
 mod chunk;
@@ -69,6 +70,8 @@ mod fork;
 mod key;
 mod legacy_keys;
 mod lineage;
+mod notices;
+mod overview;
 mod reader;
 mod repository;
 mod restore;
@@ -78,7 +81,6 @@ mod segment;
 mod stored;
 mod writer;
 
-pub use ancestors::{Ancestors, IN_USE_SECONDS, last_notice};
 pub use audit::{Audit, Auditor, Head};
 pub use catalog::{Catalog, DamageMark};
 pub use chunk::{Entry, Hash};
@@ -89,12 +91,13 @@ pub use error::{Error, Result};
 pub use fork::Fork;
 pub use key::{KeyId, Keyring};
 pub use lineage::Branch;
+pub use overview::Overview;
 pub use reader::Pages;
-pub use repository::{Location, Repository, is_history};
-pub use restore::history::{Choice, History, Restored, Target, describe, newest_tables};
+pub use repository::{Location, Repository, is_foreign, is_history};
+pub use restore::history::{Choice, History, Restored, Target, newest_tables, read_tables};
 pub use restore::planner::{Plan, Planner, RestorableRange};
 pub use restore::replay::{Replay, TableSink, Tables};
-pub use retention::{Expired, Retention};
+pub use retention::{Expired, IN_USE_SECONDS, Retention};
 pub use segment::{Kind, Segment};
 pub use stored::StoredSegment;
 pub use writer::SegmentWriter;

@@ -32,6 +32,10 @@ pub struct Branch {
     pub is_candidate: bool,
     /// True if the branch is a single upload that differs from a dead end only in being ahead of the trunk.
     pub(crate) is_only_ahead: bool,
+    /// When the branch's first segment was uploaded.
+    pub(crate) began: i64,
+    /// True if the branch ended before the trunk continued from their fork, as it does after a rollback.
+    pub(crate) has_ended_first: bool,
 }
 
 /// The segments that one cluster has written, sorted by log index. Some of them may have missing chunks.
@@ -175,9 +179,16 @@ impl Lineage {
                 let branch_positions = std::iter::successors(Some(position), |position| {
                     graph.parent(*position).filter(is_off_trunk)
                 });
-                fork_ids.extend(branch_positions.last().map(|first| graph.segment(first).parent));
+                let first = graph.linked_segments[branch_positions.last().unwrap_or(position)];
+                fork_ids.insert(first.segment.parent);
+                let mut siblings = (trunk_positions.iter())
+                    .map(|position| graph.linked_segments[*position])
+                    .filter(|stored| stored.segment.parent == first.segment.parent);
+                let last = graph.linked_segments[position];
                 branches.push(Branch {
-                    end: Arc::clone(graph.linked_segments[position]),
+                    end: Arc::clone(last),
+                    began: first.written,
+                    has_ended_first: siblings.any(|sibling| last.written <= sibling.written),
                     is_candidate: is_candidate(end.id),
                     is_only_ahead: !is_foreign,
                 });

@@ -142,18 +142,21 @@ impl Repository {
         self.objects.put(&name, Bytes::new()).await
     }
 
-    /// Returns a map from history name to its most recently recorded owner. Histories without an owner are
-    /// omitted.
+    /// Returns the owners of each labelled history, sorted. A history with several labels belongs to all of
+    /// them.
     ///
     /// Fails with [`Error::Store`].
-    pub async fn owners(&self) -> Result<HashMap<String, String>> {
+    pub async fn owners(&self) -> Result<HashMap<String, Vec<String>>> {
         let mut objects = self.objects.list(OWNERS_FOLDER).await?;
-        objects.sort_by_key(|object| object.written);
-        let owners = objects.iter().filter_map(|object| {
+        objects.sort_by(|a, b| a.name.cmp(&b.name));
+        let mut owners: HashMap<String, Vec<String>> = HashMap::new();
+        for object in objects {
             let mut parts = object.name.rsplit('/').map(str::to_owned);
-            parts.next().zip(parts.next())
-        });
-        Ok(owners.collect())
+            if let Some((history, owner)) = parts.next().zip(parts.next()) {
+                owners.entry(history).or_default().push(owner);
+            }
+        }
+        Ok(owners)
     }
 
     /// Records in a history that a segment is lost or damaged.
@@ -203,6 +206,12 @@ impl Repository {
         let segments = self.unfold(history, segments).await?;
         Ok(segments.iter().flat_map(|stored| stored.chunk_names()).collect())
     }
+}
+
+/// Returns true if a history with these `labels` belongs to others than `owner`. Without a label on either
+/// side, nothing shows that.
+pub fn is_foreign(labels: &[String], owner: Option<&str>) -> bool {
+    !labels.is_empty() && owner.is_some_and(|owner| labels.iter().all(|label| label != owner))
 }
 
 /// Returns true if `name` has the format that [`Repository::new_history`] generates.

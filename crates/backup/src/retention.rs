@@ -7,13 +7,15 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use crate::ancestors::IN_USE_SECONDS;
 use crate::catalog::Catalog;
 use crate::key::Keyring;
 use crate::restore::planner::{LinkRequirement, Planner};
 use crate::segment::Kind;
 use crate::stored::StoredSegment;
 
+/// A history counts as in use for this many seconds after its last upload, because an idle cluster uploads
+/// only once a day.
+pub const IN_USE_SECONDS: i64 = 25 * 3600;
 /// Seconds without a new chunk after which an upload counts as failed.
 const ABANDONED_UPLOAD_SECONDS: i64 = 3600;
 

@@ -556,7 +556,8 @@ paths:
                     type: array
                     items:
                       type: object
-                      properties: {first_revision: *integer, last_revision: *integer, from: *integer, until: *integer}
+                      properties: &span
+                        {first_revision: *integer, last_revision: *integer, from: *integer, until: *integer}
                   gaps: *spans
                   problem: *text-or-null
                   proof:
@@ -567,6 +568,15 @@ paths:
                     type: [object, 'null']
                     description: The last failure, on whichever member made the attempt.
                     properties: {action: *text, error: *text, time: *integer, member_name: *text}
+                  other_histories:
+                    type: array
+                    description: The other histories in the destination. The list may be an hour old.
+                    items:
+                      type: object
+                      properties:
+                        name: *text
+                        owners: {type: array, items: *text}
+                        range: {type: [object, 'null'], properties: *span}
   /v1/follow:
     get:
       operationId: GetMigration

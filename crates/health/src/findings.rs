@@ -1,6 +1,7 @@
 //! Lists the findings of a cluster: one for each cause, and those that stop writes first. A known cause of an
 //! outage precedes the outage.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvd_api::alarm::ReportedAlarm;
@@ -95,7 +96,7 @@ pub fn judge(view: &ClusterView) -> Judgement {
     findings.extend(differences::of_members(&view.members));
     findings.extend(view.quotas.iter().filter_map(quotas::of_quota));
     judgement.notes.extend(view.members.iter().filter_map(oversights::local_client_url));
-    judgement.notes.extend(stability::notes(view));
+    judgement.notes.extend(stability::notes(view).into_iter().chain(backup_notes(view)));
     judgement.notes.extend(oversights::future_revisions(view));
     flood::of_load(&view.load, &view.rate_limits, &mut judgement);
     if judgement.findings.is_empty()
@@ -105,6 +106,16 @@ pub fn judge(view: &ClusterView) -> Judgement {
         judgement.patience = BACKUP_WAIT;
     }
     judgement
+}
+
+/// Returns what the members have noted about a future restore, without duplicates.
+fn backup_notes(view: &ClusterView) -> BTreeSet<String> {
+    let names = [ConditionName::BackupWriters, ConditionName::BackupPredecessor];
+    (view.members.iter().flat_map(MemberView::conditions))
+        .filter(|condition| condition.is_any(&names) && condition.is_good())
+        .map(|condition| condition.cause.clone())
+        .filter(|note| !note.is_empty())
+        .collect()
 }
 
 fn absorb_missing_leaders(cause: &mut Finding, conditions: &mut Vec<&Condition>) {

@@ -165,6 +165,13 @@ fn prepare_and_execute(cli: &mut Cli, out: &mut dyn Write, advice: &mut dyn Writ
     // A restore refuses any other directory, whose files must keep their owners.
     dirs.retain(|dir| snapshot::is_empty(dir));
     commands::owner::keep(&dirs, || execute(cli, out))?;
+    if matches!(cli.command, Command::Snapshot(SnapshotCommand::Restore(_))) {
+        writeln!(
+            advice,
+            "Note: users, passwords, roles and whether authentication is on are as they were in the \
+             snapshot, so repeat any later changes to them."
+        )?;
+    }
     next_steps.print(advice)
 }
 

@@ -20,6 +20,7 @@ pub fn backup_settings() -> Result<kvd_archiver::Settings> {
         repository: Repository::new(to.open()?, Keyring::read(None::<PathBuf>)?),
         to,
         owner: None,
+        auto_restore: kvd_archiver::AutoRestore::Off,
         interval: Duration::from_secs(1),
         keep: None,
         verify_interval: Some(Duration::from_secs(20)),

@@ -15,6 +15,7 @@ mod long_histories;
 mod mixed_releases;
 mod moments;
 mod outages;
+mod owners;
 mod procedures;
 mod recovery;
 mod refusals;

@@ -9,10 +9,11 @@ use crate::catalog::Catalog;
 use crate::chunk::Entry;
 use crate::dates::time;
 use crate::error::{Error, Result};
+use crate::overview::Overview;
 use crate::reader::Pages;
 use crate::repository::Repository;
 use crate::restore::planner::{Chain, LinkRequirement, Plan, Planner};
-use crate::restore::replay::Tables;
+use crate::restore::replay::{Replay, Tables};
 use crate::restore::timeline::{self, Moment};
 use crate::stored::{CLOCK_SKEW_MAX, StoredSegment};
 
@@ -66,7 +67,7 @@ pub struct Restored<T> {
 }
 
 impl History {
-    /// Opens the only history of a destination, or the chosen one.
+    /// Opens the chosen history, or else the [default](Overview::default_choice).
     ///
     /// Fails with [`Error::Unrestorable`] if there is no history, or if the user must choose between several
     /// histories or branches. The message lists the options.
@@ -80,17 +81,15 @@ impl History {
             }
             (None, [only]) => only.clone(),
             (Some(name), _) if names.iter().any(|listed| listed == name) => name.to_owned(),
-            _ => return Err(ambiguous_history_error(repository, &names, choice.flag_prefix).await),
+            _ => default_history(repository, choice).await?,
         };
         let branch_id = choice.branch.and_then(|text| u64::from_str_radix(text, 16).ok());
         let catalog = Catalog::read_for(repository, &name, branch_id).await?;
         let flag = format!("--{}branch", choice.flag_prefix);
         let branch = choice.branch.map(|text| find_branch(&catalog, &name, &flag, text));
         let planner = Planner::new(&catalog, branch.transpose()?);
-        let other_branches = planner.branches().iter().filter(|branch| branch.is_candidate);
-        let branch_ends =
-            planner.lineage.head.iter().chain(other_branches.map(|branch| &branch.end));
-        let branch_ends: Vec<String> = branch_ends
+        let other_branches = planner.rival_branches().map(|branch| &branch.end);
+        let branch_ends: Vec<String> = (planner.lineage.head.iter().chain(other_branches))
             .map(|end| {
                 let end = end.segment;
                 format!(
@@ -103,8 +102,8 @@ impl History {
             .collect();
         if branch_ends.len() > 1 {
             return Err(Error::Unrestorable(format!(
-                "two clusters have written to history {name} of the backup, because one is a clone of the \
-                 other. Choose a branch: {}",
+                "history {name} of the backup has several branches, because a clone of the cluster has \
+                 written to it, or the cluster's disks were rolled back. Choose a branch: {}",
                 branch_ends.join(", or ")
             )));
         }
@@ -297,58 +296,70 @@ pub async fn newest_tables(
     planner: &Planner,
     prefix: &[u8],
 ) -> Result<Tables> {
-    let mut tables = Tables::new();
     let Some(Chain { full, .. }) = planner.chains(LinkRequirement::Exact).next_back() else {
-        return Ok(tables);
+        return Ok(Tables::new());
+    };
+    let segments = vec![Arc::clone(full)];
+    let plan = Plan { segments, revision: full.segment.revision, may_lack_edits: false };
+    read_tables(repository, history, plan, |_, key| key.starts_with(prefix)).await
+}
+
+/// Returns the table entries at the end of `plan` that `is_wanted` selects by table and key. Of the full
+/// backup, it reads only the last chunks.
+///
+/// Fails with the errors of [`Pages::next`].
+pub async fn read_tables(
+    repository: &Repository,
+    history: &str,
+    mut plan: Plan,
+    is_wanted: impl Fn(u8, &[u8]) -> bool,
+) -> Result<Tables> {
+    let mut replay = Replay::<Tables>::new(&plan);
+    let full = plan.segments.remove(0);
+    let is_needed = |entry: &Entry| match entry {
+        Entry::Edit { table, key, .. } => is_wanted(*table, key),
+        _ => matches!(entry, Entry::AllTables { .. }),
     };
     // The tables follow the records, so read backwards until the entry that starts them.
+    let mut dump = Vec::new();
     for chunk in full.chunks.iter().rev() {
-        let stored = StoredSegment { chunks: vec![*chunk], ..StoredSegment::clone(full) };
+        let stored = StoredSegment { chunks: vec![*chunk], ..StoredSegment::clone(&full) };
         let mut pages = Pages::new(repository, history, vec![Arc::new(stored)]);
         let mut entries = Vec::new();
         while let Some(page) = pages.next().await? {
-            entries.extend(page.into_iter().filter(|entry| match entry {
-                Entry::Edit { key, .. } => key.starts_with(prefix),
-                _ => matches!(entry, Entry::AllTables { .. }),
-            }));
+            entries.extend(page.into_iter().filter(&is_needed));
         }
-        for entry in entries.into_iter().rev() {
-            match entry {
-                Entry::Edit { table, key, value: Some(value), .. } => {
-                    drop(tables.insert((table, key), value))
-                }
-                Entry::AllTables { .. } => return Ok(tables),
-                _ => {}
-            }
+        entries.append(&mut dump);
+        dump = entries;
+        if matches!(dump.first(), Some(Entry::AllTables { .. })) {
+            break;
         }
     }
-    Ok(tables)
-}
-
-/// Describes a history in a line: its name, and its newest revision.
-///
-/// Fails with [`Error::Store`].
-pub async fn describe(repository: &Repository, name: &str) -> Result<String> {
-    let planner = Planner::new(&Catalog::read(repository, name).await?, None);
-    Ok(match planner.ranges().last() {
-        Some(range) => format!("{name}  up to revision {} of {}", range.last, time(range.until)),
-        None => format!("{name}  without a complete full backup"),
-    })
-}
-
-async fn ambiguous_history_error(
-    repository: &Repository,
-    names: &[String],
-    flag_prefix: &str,
-) -> Error {
-    let mut text = format!(
-        "each cluster writes its own backup history. Choose one of these with --{flag_prefix}history:"
-    );
-    for name in names {
-        match describe(repository, name).await {
-            Ok(line) => text += &format!("\n  {line}"),
-            Err(error) => return error,
+    for entry in dump {
+        replay.apply(entry);
+    }
+    let mut pages = Pages::new(repository, history, plan.segments);
+    while let Some(page) = pages.next().await? {
+        for entry in page.into_iter().filter(&is_needed) {
+            replay.apply(entry);
         }
     }
-    Error::Unrestorable(text)
+    Ok(replay.tables)
+}
+
+/// Returns the default history. Fails with the flag for each history if there is no default, or if the user
+/// has named a history that does not exist.
+async fn default_history(repository: &Repository, choice: Choice<'_>) -> Result<String> {
+    let overviews = Overview::read_all(repository).await?;
+    let mut text = match (choice.history, Overview::default_choice(&overviews)) {
+        (None, Some(name)) => return Ok(name.to_owned()),
+        (None, None) => "each cluster writes its own backup history, even a drill".to_owned(),
+        (Some(name), _) => format!("there is no history {name:?} in this destination"),
+    };
+    let flag = format!("--{}history", choice.flag_prefix);
+    text += &format!(". Choose one of these with {flag}:");
+    for overview in overviews {
+        text += &format!("\n  {flag}={overview}");
+    }
+    Err(Error::Unrestorable(text))
 }

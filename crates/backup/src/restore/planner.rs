@@ -148,6 +148,11 @@ impl Planner {
         &self.lineage.branches
     }
 
+    /// Returns the branches that keep a restore from choosing this lineage without asking.
+    pub(crate) fn rival_branches(&self) -> impl Iterator<Item = &Branch> {
+        self.branches().iter().filter(|branch| branch.is_candidate)
+    }
+
     /// Returns all segments of the lineage, full backups first, including those with missing chunks.
     pub fn segments(&self) -> impl Iterator<Item = &Arc<StoredSegment>> + Clone {
         self.lineage.full_backups.iter().chain(&self.lineage.deltas)

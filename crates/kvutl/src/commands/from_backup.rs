@@ -11,7 +11,7 @@ use kvd_backup::{
     Choice, History, Keyring, Location, Repository, Restored, Segment, TIME_FORMS, Tables, Target,
     read_time, time,
 };
-use kvd_state::backup::{point, succession};
+use kvd_state::backup::point;
 use kvd_state::datadir::snapshot::Restore;
 use tokio::runtime::Runtime;
 
@@ -34,15 +34,9 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         (None, Some(revision)) => Target::Revision(revision),
     };
     let keys = Keyring::read(&args.backup_key_file)?.allow_unencrypted(args.allow_unencrypted);
-    let destination = Location::parse(&args.url)?;
-    let repository = Repository::new(destination.open()?, keys);
-    let successor = if args.history.is_none() && target == Target::Newest {
-        runtime.block_on(succession::forced_successor(&destination, &repository))?
-    } else {
-        None
-    };
+    let repository = Repository::new(Location::parse(&args.url)?.open()?, keys);
     let choice = Choice {
-        history: args.history.as_deref().or(successor.as_deref()),
+        history: args.history.as_deref(),
         branch: args.branch.as_deref(),
         flag_prefix: "",
     };
@@ -73,7 +67,12 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
     if has_others && args.to_file.is_none() && args.log_index.is_none() {
         // Leases and users change without a new revision.
         let Restored { revision, index, .. } = restored;
-        let history = successor.map_or_else(String::new, |name| format!(" --history={name}"));
+        // The first members add a history once they run, perhaps before the last one is restored.
+        let history = if args.history.is_none() {
+            format!(" --history={}", history.name)
+        } else {
+            String::new()
+        };
         writeln!(
             out,
             "Restore the other members with --revision={revision} --log-index={index}{history}"

@@ -2,7 +2,7 @@
 
 use std::io::Write;
 
-use kvd_backup::{Catalog, IN_USE_SECONDS, Keyring, Location, Repository, describe, time};
+use kvd_backup::{Catalog, IN_USE_SECONDS, Keyring, Location, Overview, Repository, time};
 use kvd_base::clock::unix_seconds;
 
 use super::from_backup::runtime;
@@ -16,8 +16,8 @@ pub(crate) fn run(command: &BackupCommand, out: &mut dyn Write) -> Outcome {
         let names = repository.histories().await?;
         match command {
             BackupCommand::List { .. } => {
-                for name in names {
-                    writeln!(out, "{}", describe(&repository, &name).await?)?;
+                for overview in Overview::read_all(&repository).await? {
+                    writeln!(out, "{overview}")?;
                 }
                 Ok(())
             }

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use kvd_archiver::{Recovery, Settings};
+use kvd_archiver::{AutoRestore, Recovery, Settings};
 use kvd_backup::{Keyring, Location, Repository, TIME_FORMS, Target, read_time};
 use kvd_server::Config;
 
@@ -24,11 +24,23 @@ pub(super) fn read(flags: &FlagReader<'_>) -> Result<Option<Settings>> {
         to: destination,
         repository,
         owner: read_owner(flags)?,
+        auto_restore: read_auto_restore(flags),
         interval: flags.duration_above_zero("backup-interval")?,
         keep: flags.positive_duration("backup-keep")?,
         verify_interval: flags.positive_duration("backup-verify-interval")?,
         rate: flags.uint("backup-rate-limit"),
     }))
+}
+
+fn read_auto_restore(flags: &FlagReader<'_>) -> AutoRestore {
+    if !flags.bool("restore-own-backup") {
+        return AutoRestore::Off;
+    }
+    ["restore-from", "restore-history", "restore-branch", "restore-at"]
+        .into_iter()
+        .find(|name| flags.non_empty(name).is_some())
+        .or((flags.uint("restore-revision") > 0).then_some("restore-revision"))
+        .map_or(AutoRestore::On, AutoRestore::OverriddenBy)
 }
 
 fn destination_error(error: kvd_backup::Error) -> Error {

@@ -11,6 +11,7 @@ use kvd_mvcc::{Builder, HashKv, RevKey, Table};
 use prost::Message;
 use tokio::runtime::Handle;
 
+use super::access_changes;
 use super::compacted::CompactedRecords;
 use super::replayed_tables::{ReplayedTables, is_time_row};
 use crate::apply::RESTORED_FROM;
@@ -61,13 +62,25 @@ pub fn restore_chosen(
         Ok(point.replay.tables.others)
     })?;
     restored.warnings.append(&mut warnings);
-    Ok(restored)
+    Ok(with_access_changes(restored, history, target, runtime))
+}
+
+fn with_access_changes(
+    mut restored: Restored<Tables>,
+    history: &History,
+    target: Target,
+    runtime: &Handle,
+) -> Restored<Tables> {
+    if target != Target::Newest {
+        restored.warnings.extend(access_changes::notes(history, &restored.output, runtime));
+    }
+    restored
 }
 
 /// Performs a dry run of [`restore`]: downloads and decodes everything that it needs, but writes nothing.
 /// Blocks.
 pub fn dry_run(history: &History, target: Target, runtime: &Handle) -> Result<Restored<Tables>> {
-    history.restore(target, runtime, cause, |plan| {
+    let restored = history.restore(target, runtime, cause, |plan| {
         let mut point = Point::new(&history.repository, &history.name, &plan, runtime.clone());
         while let Some(page) = runtime.block_on(point.pages.next())? {
             for (key, value) in page.into_iter().filter_map(|it| point.replay.apply(it)) {
@@ -76,7 +89,8 @@ pub fn dry_run(history: &History, target: Target, runtime: &Handle) -> Result<Re
         }
         point.add_tables(&mut Copied::default(), |_, _, _| {})?;
         Ok(point.replay.tables.others)
-    })
+    })?;
+    Ok(with_access_changes(restored, history, target, runtime))
 }
 
 fn cause(error: &Error) -> Option<&kvd_backup::Error> {

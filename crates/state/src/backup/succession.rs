@@ -1,12 +1,11 @@
-//! Chooses which backup history to restore after a disaster, and rejects restore flags left over from an
-//! earlier recovery.
+//! Chooses which of an owner's backup histories `--restore-own-backup` restores, and rejects restore flags
+//! left over from an earlier recovery.
 //!
 //! A restored store records its *ancestors*: the histories that its data came from, each with the flags that
 //! selected the restore point. Every backup therefore shows which histories it continues.
 //!
 //! A restore *passes over* the other histories that had ended by then. They are kept, but later restores do
-//! not consider them. This does not apply to the histories of another *owner*, which merely share the
-//! destination.
+//! not consider them.
 //!
 //! A cluster created by `--force-new-cluster` replaces its parent only if it has all of the parent's
 //! revisions. Otherwise each has writes that the other lacks, and the operator must choose.
@@ -15,7 +14,6 @@ use std::collections::HashMap;
 use std::fmt;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use kvd_backup::{Catalog, Fork, Location, Planner, Repository, Tables, newest_tables, time};
 use kvd_base::escape::shell_word;
 use kvd_mvcc::Table;
@@ -30,8 +28,6 @@ pub struct Summary {
     destination: Location,
     /// The name of this series of backups, which is also its folder in the backup storage.
     pub name: String,
-    /// The `--backup-owner` label of the cluster that wrote these backups, if it had one.
-    pub owner: Option<String>,
     /// When the oldest backup file was uploaded, in Unix seconds by the backup storage's clock.
     /// `last_written` is the same for the newest file.
     first_written: i64,
@@ -39,7 +35,7 @@ pub struct Summary {
     /// The highest store revision that these backups contain.
     pub revision: i64,
     /// True if at least one full backup is complete, meaning that the backup storage lists all of its files.
-    pub has_full: bool,
+    has_full: bool,
     ancestors: HashMap<String, Bytes>,
     /// The error text if no full backup in this series can be read. It is then unknown which earlier series
     /// this one was restored from.
@@ -79,18 +75,22 @@ impl Summary {
         self.ancestors.values().any(|flags| Fork::parse(flags).is_none())
             && self.name != other.name
             && !other.ancestors.contains_key(&self.name)
-            && (other.owner.is_none() || other.owner == self.owner)
     }
 
-    /// Reads the summary of the backup history (one cluster's series of backups) called `name`, leaving
-    /// `owner` unset. Fails if the backup storage is unreachable.
+    /// Returns the history that this history's cluster was last restored or forced from.
+    pub fn parent(&self) -> Option<&String> {
+        self.ancestors.keys().max()
+    }
+
+    /// Reads the summary of the history `name`, whose listing is `catalog`. Fails if the destination is
+    /// unreachable.
     pub async fn read(
         destination: &Location,
         repository: &Repository,
         name: String,
+        catalog: &Catalog,
     ) -> Result<Summary> {
-        let catalog = Catalog::read(repository, &name).await?;
-        let mut planner = Planner::new(&catalog, None);
+        let mut planner = Planner::new(catalog, None);
         let has_full = !planner.ranges().is_empty();
         let mut cause = "it has no complete full backup".to_owned();
         let tables = loop {
@@ -107,7 +107,6 @@ impl Summary {
         Ok(Summary {
             destination: destination.clone(),
             name,
-            owner: None,
             first_written: catalog
                 .segments()
                 .iter()
@@ -153,17 +152,22 @@ pub fn ancestors(tables: &Tables) -> HashMap<String, Bytes> {
         .collect()
 }
 
-/// Summarizes every backup history (one cluster's series of backups) at `destination`. Fails if it is
-/// unreachable.
-pub async fn summaries(destination: &Location, repository: &Repository) -> Result<Vec<Summary>> {
+/// Summarizes the histories at `destination`: those labelled with `owner`, or else all. Fails if the
+/// destination is unreachable.
+pub async fn summaries(
+    destination: &Location,
+    repository: &Repository,
+    owner: Option<&String>,
+) -> Result<Vec<Summary>> {
+    let mut names = repository.histories().await?;
+    if let Some(owner) = owner {
+        let owners = repository.owners().await?;
+        names.retain(|name| owners.get(name).is_some_and(|labels| labels.contains(owner)));
+    }
     let mut summaries = Vec::new();
-    let names = repository.histories().await?;
-    let mut owners = repository.owners().await?;
     for name in names {
-        summaries.push(Summary {
-            owner: owners.remove(&name),
-            ..Summary::read(destination, repository, name).await?
-        });
+        let catalog = Catalog::read(repository, &name).await?;
+        summaries.push(Summary::read(destination, repository, name, &catalog).await?);
     }
     Ok(summaries)
 }
@@ -171,7 +175,7 @@ pub async fn summaries(destination: &Location, repository: &Repository) -> Resul
 /// Returns the backup histories (each one cluster's series of backups) that are candidates for a restore:
 /// they contain keys, and no later series has superseded them. A series is not superseded if its cluster kept
 /// uploading after the later one began.
-pub fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
+fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
     histories
         .iter()
         .filter(|old| old.revision > 1 && !histories.iter().any(|new| new.replaces(old)))
@@ -179,32 +183,10 @@ pub fn current(histories: &[Summary]) -> impl Iterator<Item = &Summary> {
 
 /// Returns the name of the only series of backups that is [a candidate for a restore](current), or `None` if
 /// there are none or several.
-pub fn newest(histories: &[Summary]) -> Option<&str> {
+fn newest(histories: &[Summary]) -> Option<&str> {
     let mut current = current(histories);
     let only = current.next()?;
     current.next().is_none().then_some(&only.name)
-}
-
-/// Returns the name of the series of backups that supersedes all others at `destination`, because its cluster
-/// was created from each of their clusters with `--force-new-cluster`. Returns `None` if there is no such
-/// series, or if there are no others.
-///
-/// Fails if the destination is unreachable.
-pub fn forced_successor<'a>(
-    destination: &'a Location,
-    repository: &'a Repository,
-) -> BoxFuture<'a, Result<Option<String>>> {
-    Box::pin(async {
-        if repository.histories().await?.len() < 2 {
-            return Ok(None);
-        }
-        let histories = summaries(destination, repository).await?;
-        let successor = histories.iter().find(|new| {
-            let mut others = histories.iter().filter(|old| old.name != new.name);
-            others.all(|old| new.fork_from(old).is_some() && new.replaces(old))
-        });
-        Ok(successor.map(|history| history.name.clone()))
-    })
 }
 
 /// Chooses which series of backups to restore, among those that have this cluster's `--backup-owner` label.

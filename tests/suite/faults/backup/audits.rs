@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::bucket::{Behavior, Bucket};
 use super::outages::put_random;
-use super::{URL, kvutl, read, restore, status, wait_fresh, wait_status};
+use super::{URL, read, restore, status, wait_fresh, wait_status};
 
 /// Starts one member with a backup in `bucket`.
 pub async fn start(bucket: &Bucket, arguments: &[&str]) -> Result<Cluster> {
@@ -180,37 +180,6 @@ async fn a_member_that_stops_uploads_its_last_changes_or_warns() -> Result<()> {
     cluster.members[0].put("a", "lost").await?;
     ensure!(cluster.members[0].terminate(Duration::from_secs(25)).await?.success());
     ensure!(cluster.members[0].log().contains("before its last changes were backed up"));
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_expires_only_the_history_that_it_was_restored_from() -> Result<()> {
-    let bucket = Bucket::start().await?;
-    let mut histories = Vec::new();
-    for _ in 0..2 {
-        let mut cluster = start(&bucket, &[]).await?;
-        cluster.members[0].put("a", "1").await?;
-        let status = wait_fresh(&cluster.members[0]).await?;
-        histories.push(status["history"].as_str().context("a history")?.to_owned());
-        cluster.members[0].kill()?;
-    }
-    let mut cluster =
-        Cluster::prepare(1, &["--backup-to", URL, "--backup-interval=200ms", "--backup-keep=3s"])?;
-    super::restore_member(&cluster, 0, URL, &["--history", &histories[1]], &bucket.variables())?;
-    bucket.give_to(&mut cluster.members[0]);
-    cluster.start_all().await?;
-    let has = |history: &str| bucket.names().iter().any(|name| name.contains(history));
-    wait::closely_until("the expiry", DEADLINE, || async {
-        ensure!(!has(&histories[1]));
-        Ok(())
-    })
-    .await?;
-    let listed = String::from_utf8(kvutl(&["backup", "list", URL], &bucket.variables())?.stdout)?;
-    ensure!(listed.lines().count() == 2 && listed.contains(&histories[0]), "{listed}");
-    let delete = ["backup", "delete", URL, "--history", &histories[0], "--force"];
-    ensure!(!kvutl(&delete[..5], &bucket.variables())?.status.success() && has(&histories[0]));
-    ensure!(kvutl(&delete, &bucket.variables())?.status.success() && !has(&histories[0]));
-    ensure!(newest_value(&cluster, &bucket)? == "1");
     Ok(())
 }
 

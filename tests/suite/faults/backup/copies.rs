@@ -10,6 +10,7 @@ use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
+use super::owners::wait_doctor;
 use super::{URL, read, refused, restore, restore_member, wait_fresh, wait_status};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,8 +40,7 @@ async fn a_clone_that_alone_takes_writes_is_reported_and_gets_a_branch() -> Resu
     for (cluster, value) in [(&production, "production"), (&clone, "clone")] {
         let member = &cluster.members[0];
         let status = wait_status(member, |status| status["branch"].is_string()).await?;
-        let said = String::from_utf8(member.kvctl(&["doctor"])?.stdout)?;
-        ensure!(said.contains("a clone of this cluster"), "{said}");
+        wait_doctor(member, 1, "a clone of this cluster is writing").await?;
         ensure!(Kvctl::of(member).succeed(&["backup", "status"])?.contains("--branch "));
         let branch = status["branch"].as_str().context("an ID")?;
         let dir = dir.join(value);
@@ -68,8 +68,8 @@ async fn a_restored_copy_leaves_the_history_of_a_quiet_cluster() -> Result<()> {
     restore_member(&copy, 0, URL, &[], &bucket.variables())?;
     bucket.give_to(&mut copy.members[0]);
     copy.start_all().await?;
-    wait::closely_until("answers to two notices", DEADLINE, || async {
-        ensure!(objects().len() >= before.len() + 2);
+    wait::closely_until("an answer to the notice", DEADLINE, || async {
+        ensure!(objects().len() > before.len());
         Ok(())
     })
     .await?;

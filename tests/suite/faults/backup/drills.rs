@@ -92,10 +92,9 @@ async fn add_others(production: &mut Production, lines: [&str; 2]) -> Result<()>
     Ok(())
 }
 
-/// Starts the first member alone with `flag`, and adds the others.
-async fn restore(production: &mut Production, flag: &str) -> Result<()> {
-    let first = &mut production.cluster.members[0];
-    first.add_arguments(&[flag, &format!("--initial-cluster=m0={}", first.peer_url())]);
+/// Starts the first member with `flags`, and adds the others.
+async fn restore(production: &mut Production, flags: &[&str]) -> Result<()> {
+    production.cluster.members[0].add_arguments(flags);
     production.cluster.restart(0).await?;
     add_others(production, commands(RUNBOOKS, ADD_OTHERS)?).await
 }
@@ -141,9 +140,11 @@ async fn two_members_are_lost_and_later_all() -> Result<()> {
     production.run("kvctl backup now")?;
     overwrite(&production).await?;
     write_to_backup(&production, 0, "backup").await?;
+    let status: Value = serde_json::from_str(&production.run("kvctl backup status -w json")?)?;
+    let history = format!("--restore-history={}", status["history"].as_str().context("a history")?);
     lose(&mut production.cluster.members)?;
     let flag = format!("--restore-from={}", production.backup_url());
-    restore(&mut production, &flag).await?;
+    restore(&mut production, &[&flag, &history]).await?;
     check_recovered(&production, &production.cluster.members[2], "backup").await
 }
 
@@ -165,7 +166,7 @@ async fn two_members_are_lost_and_the_backup_is_ahead_of_the_survivor() -> Resul
     let findings = wait_for(&production, survivor, "! kvctl doctor", "--restore-from=file").await?;
     ensure!(!findings.contains("--force-new-cluster"), "{findings}");
     lose(&mut production.cluster.members[..1])?;
-    restore(&mut production, printed::command(&findings, "--restore-from")?).await?;
+    restore(&mut production, &[printed::command(&findings, "--restore-from")?]).await?;
     check_recovered(&production, &production.cluster.members[2], "backup").await
 }
 

@@ -33,22 +33,28 @@ async fn wait_next_second() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_with_all_writes_replaces_its_parent_and_dates_its_bump() -> Result<()> {
+async fn a_survivor_starts_a_history_and_dates_its_bump() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut cluster = start(&bucket, &[]).await?;
     write_and_stop(&mut cluster, "old").await?;
     wait_next_second().await?;
     force(&mut cluster).await?;
-    write_and_stop(&mut cluster, "forced").await?;
+    let history = format!("--history={}", write_and_stop(&mut cluster, "forced").await?);
     wait_next_second().await?;
     let dir = cluster.folder().join("restored");
-    restore(URL, &["--bump-revision=1000", "--mark-compacted"], &dir, &bucket.variables())?;
+    ensure!(refused(URL, &[], &dir, &bucket.variables())?.contains(&history));
+    restore(
+        URL,
+        &[&history, "--bump-revision=1000", "--mark-compacted"],
+        &dir,
+        &bucket.variables(),
+    )?;
     ensure!(read(&dir, "a")? == (2003, Some("forced".to_owned())));
     let dated = Vec::from_iter(open(&dir)?.revision_times().map(|it| it.0));
     ensure!(dated.contains(&2003), "{dated:?}");
     // That compaction removes the earlier times.
     let dir = cluster.folder().join("uncompacted");
-    restore(URL, &[], &dir, &bucket.variables())?;
+    restore(URL, &[&history], &dir, &bucket.variables())?;
     ensure!(open(&dir)?.revision_times().any(|(revision, _)| revision == 1002));
     Ok(())
 }

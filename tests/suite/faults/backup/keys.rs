@@ -139,7 +139,9 @@ async fn a_key_file_is_reported_while_it_lacks_the_key_in_use() -> Result<()> {
             ensure!(code == Some(1) && text.contains(&cause), "{command}: {text}");
         }
         wait_for_gauge(0.0).await?;
-        let (_, text) = Kvctl::of(member).code_and_text("backup status")?;
+        ensure!(Kvctl::of(member).code_and_text("backup status -w json")?.0 == Some(1));
+        let (code, text) = Kvctl::of(member).code_and_text("backup status")?;
+        ensure!(code == Some(1), "{text}");
         ensure!(text.contains("NOT RESTORABLE") && text.contains(&cause), "{text}");
         let (code, text) = Kvctl::of(member).code_and_text("doctor --all")?;
         ensure!(code == Some(1) && text.contains(&cause), "{text}");

@@ -10,7 +10,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
-use kvd_tests::member::{READY, copy_dir};
+use kvd_tests::member::{Member, READY, copy_dir};
 use kvd_tests::process::{self, Process};
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{printed, programs};
@@ -29,6 +29,14 @@ fn blocks<const N: usize>(page: &'static str, heading: &str) -> Result<[&'static
     let blocks = section.split("```").skip(1).step_by(2);
     let blocks = Vec::from_iter(blocks.filter_map(|it| Some(it.split_once('\n')?.1)));
     blocks[..].try_into().with_context(|| format!("{blocks:?}"))
+}
+
+/// The manual's ways to recover a cluster that has lost all its data.
+#[derive(Clone, Copy)]
+enum Procedure {
+    RestoreFrom,
+    Kvutl,
+    Snapshot,
 }
 
 struct Machines {
@@ -162,6 +170,71 @@ impl Machines {
         self.start_with(2, "initial-cluster-state: existing").await
     }
 
+    /// Waits until the backup is complete. Returns the name of its history.
+    async fn back_up(&self) -> Result<String> {
+        let status = self.retry("kvctl backup now -w json").await?;
+        let status: serde_json::Value = serde_json::from_str(&status)?;
+        Ok(status["history"].as_str().context("a history")?.to_owned())
+    }
+
+    /// Follows "Disaster recovery". If there are several histories, the first start must offer `history`.
+    async fn restore_from(&mut self, history: Option<&String>) -> Result<()> {
+        (0..3).try_for_each(|index| self.lose(index))?;
+        let [settings] = blocks(BACKUP, "Disaster recovery")?;
+        let first_start = self.start_with(0, settings).await;
+        if let Some(history) = history {
+            let refusal = first_start.err().context("a refusal")?.to_string();
+            ensure!(refusal.contains(&format!("--restore-history={history}")), "{refusal}");
+            self.start_with(0, &format!("restore-history: {history}")).await?;
+        } else {
+            first_start?;
+        }
+        self.add_others().await?;
+        self.retry("kvctl doctor").await?;
+        self.retry(printed::command(BACKUP, "kvctl upgrade finalize")?).await?;
+        self.set(0, "restore-from: ''\nrestore-history: ''")
+    }
+
+    /// Follows "Restore a cluster from a snapshot", or its variant with `kvutl restore` and `backup_flags`.
+    async fn restore_each(&mut self, backup_flags: Option<&str>, attempt: usize) -> Result<()> {
+        let [stop, restore, start, finish] = blocks(BACKUP, SNAPSHOT_RESTORE)?;
+        let mut restore = restore.trim().replace("T1510'", &format!("T151{attempt}'"));
+        match backup_flags {
+            Some(flags) => {
+                restore = restore.replace(
+                    "snapshot restore backup.db",
+                    &format!("restore s3://bucket/prod {flags}"),
+                );
+            }
+            None => drop(self.retry("kvctl snapshot save backup.db").await?),
+        }
+        self.run_on_all(stop)?;
+        let advice = self.run(0, &restore)?;
+        ensure!(
+            advice.contains("as they were in the snapshot") == backup_flags.is_none(),
+            "{advice}"
+        );
+        let flags =
+            advice.lines().find_map(|line| line.strip_prefix("Restore the other members with"));
+        ensure!(flags.is_some() == backup_flags.is_some(), "{advice}");
+        for index in 1..3 {
+            self.run(index, &format!("{restore}{}", flags.unwrap_or_default()))?;
+        }
+        self.run_on_all(start)?;
+        self.retry(finish).await.map(drop)
+    }
+
+    /// Runs the manual's drill, with more `flags` for the restore. Returns its output.
+    fn drill(&self, flags: &str) -> Result<String> {
+        let [drill] = blocks(BACKUP, "Drill")?;
+        let spare = Member::new("drill", &self.site.folder().join("drill"))?;
+        let script = drill
+            .replace("restore s3://bucket/prod", &format!("restore s3://bucket/prod {flags}"))
+            .replace("127.0.0.1:12379", &spare.client_address())
+            .replace("127.0.0.1:12380", &spare.peer_address());
+        printed::succeed(self.shell(0, &script)?.env_remove("KVCTL_ENDPOINTS"))
+    }
+
     /// Recovers a lost member's writes, from its snapshot and then from a copy of its directory.
     async fn copy_missed_keys(&mut self, index: usize) -> Result<()> {
         let [restore, copy, start, import] = blocks(RUNBOOKS, "A lost member returns")?;
@@ -227,20 +300,39 @@ async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() 
 }
 
 #[tokio::test]
-async fn the_backup_is_restored_in_both_ways_and_a_member_is_replaced() -> Result<()> {
-    let mut machines = Machines::start("backup-to: s3://bucket/prod").await?;
-    machines.retry("kvctl backup now").await?;
-    let [stop, restore, start, finish] = blocks(BACKUP, SNAPSHOT_RESTORE)?;
-    machines.run_on_all(stop)?;
-    let restore = restore.trim().replace("snapshot restore backup.db", "restore s3://bucket/prod");
-    let advice = machines.run(0, &restore)?;
-    let flags = advice.lines().find_map(|it| it.strip_prefix("Restore the other members with"));
-    for index in 1..3 {
-        machines.run(index, &format!("{restore}{}", flags.context("the flags")?))?;
+async fn each_procedure_recovers_twice_and_the_drill_works_after_each() -> Result<()> {
+    let key = tempfile::NamedTempFile::new()?;
+    fs::write(&key, "7".repeat(64))?;
+    let key_flag = format!("--backup-key-file={}", key.path().display());
+    let settings = format!(
+        "backup-to: s3://bucket/prod\nbackup-interval: 200ms\nbackup-key-file: {}\nstrict-reconfig-check: false",
+        key.path().display()
+    );
+    let mut machines = Machines::start(&settings).await?;
+    let procedures = [Procedure::RestoreFrom, Procedure::Kvutl, Procedure::Snapshot];
+    for (round, procedure) in
+        procedures.into_iter().flat_map(|procedure| [procedure; 2]).enumerate()
+    {
+        let key = format!("app/round{round}");
+        machines.retry(&format!("kvctl put {key} 1")).await?;
+        let history = machines.back_up().await?;
+        match procedure {
+            Procedure::RestoreFrom => {
+                machines.restore_from((round > 0).then_some(&history)).await?
+            }
+            Procedure::Kvutl => {
+                machines
+                    .restore_each(Some(&format!("{key_flag} --history={history}")), round)
+                    .await?
+            }
+            Procedure::Snapshot => machines.restore_each(None, round).await?,
+        }
+        machines.check().await?;
+        machines.retry(&format!("kvctl get {key} --fail-if-missing")).await?;
+        let history = machines.back_up().await?;
+        let keys = machines.drill(&format!("{key_flag} --history={history}"))?;
+        ensure!(keys.contains(&key), "{keys}");
     }
-    machines.run_on_all(start)?;
-    machines.retry(finish).await?;
-    machines.check().await?;
 
     machines.lose(2)?;
     let [replace] = blocks(RUNBOOKS, "A member is damaged")?;
@@ -248,17 +340,6 @@ async fn the_backup_is_restored_in_both_ways_and_a_member_is_replaced() -> Resul
     machines
         .start_with(2, advice.split_once("in the file instead:").context("settings")?.1)
         .await?;
-    machines.check().await?;
-
-    machines.retry("kvctl backup now").await?;
-    (0..3).try_for_each(|index| machines.lose(index))?;
-    let [settings] = blocks(BACKUP, "Disaster recovery")?;
-    let refusal = machines.start_with(0, settings).await.err().context("a refusal")?.to_string();
-    let (_, history) = refusal.split_once("add --restore-history=").context("the remedy")?;
-    let (history, _) = history.split_once('"').context("the end of the error")?;
-    machines.start_with(0, &format!("restore-history: {history}")).await?;
-    machines.add_others().await?;
-    machines.retry(printed::command(BACKUP, "kvctl upgrade finalize")?).await?;
     machines.check().await
 }
 

@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::printed;
@@ -11,7 +12,7 @@ use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
 use super::bucket::Bucket;
-use super::{URL, wait_fresh};
+use super::{URL, kvutl, wait_fresh};
 
 /// Backs up `a`, and loses the cluster. Returns the name of its history.
 async fn lose_cluster(bucket: &Bucket) -> Result<String> {
@@ -78,8 +79,10 @@ async fn an_empty_cluster_names_the_flags_that_restore_the_lost_one() -> Result<
     let advice = format!("--restore-history={}", status["history"].as_str().context("a history")?);
     lose_disk(&mut cluster.members[0])?;
     fails_to_start(&mut cluster.members[0], &advice).await?;
-    // Without a choice, the history that has replaced the lost one and the empty one counts.
     cluster.members[0].add_arguments(&["--restore-history="]);
+    fails_to_start(&mut cluster.members[0], "Choose one of these").await?;
+    ensure!(cluster.members[0].log().contains(&advice));
+    cluster.members[0].add_arguments(&[&advice]);
     cluster.start_all().await?;
     ensure!(value(&cluster, 0)? == "newer\n");
     Ok(())
@@ -189,10 +192,11 @@ async fn flags_that_may_have_made_an_unreadable_history_are_refused() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_start_that_cannot_restore_fails() -> Result<()> {
     let bucket = Bucket::start().await?;
-    for (size, reason) in [(1, "there is no backup"), (3, "only one member may restore")] {
+    for (size, reason) in [(1, "there is no backup"), (3, "run `kvctl member add m2 --peer-urls=")]
+    {
         let mut cluster = Cluster::prepare(size, &["--restore-from", URL])?;
         let initial_cluster = cluster.initial_cluster().to_owned();
-        let member = &mut cluster.members[0];
+        let member = &mut cluster.members[size - 1];
         bucket.give_to(member);
         member.start(&initial_cluster)?;
         ensure!(!member.wait_exit(DEADLINE).await?.success());
@@ -206,7 +210,7 @@ async fn a_start_that_cannot_restore_fails() -> Result<()> {
 async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_restore() -> Result<()>
 {
     let bucket = Bucket::start().await?;
-    lose_cluster(&bucket).await?;
+    let lost_history = lose_cluster(&bucket).await?;
     let flags = ["--restore-from", URL, "--backup-to", URL, "--backup-interval=200ms"];
     let mut cluster = Cluster::prepare(2, &flags)?;
     let both = cluster.initial_cluster().to_owned();
@@ -234,7 +238,13 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     let log = first.log();
     let refusal = printed::at(second, printed::command(&log, "kvctl member replace")?);
     ensure!(refusal.is_err_and(|error| error.to_string().contains("is not a quorum")));
+    // Without the flag, it does not found an empty cluster either.
+    first.add_arguments(&["--restore-from="]);
+    fails_to_start(first, "would start a second, empty cluster").await?;
+    first.add_arguments(&["--restore-from", URL]);
     second.kill()?;
+    let delete = ["backup", "delete", URL, "--history", &lost_history, "--force"];
+    ensure!(kvutl(&delete, &bucket.variables())?.status.success());
     let advice = format!("--restore-history={}", status["history"].as_str().context("a history")?);
     fails_to_start(first, &format!("If all data is lost, add {advice}")).await?;
     first.add_arguments(&[&advice]);
@@ -242,6 +252,18 @@ async fn a_member_of_several_that_keeps_the_flag_and_loses_its_disk_does_not_res
     first.wait_ready(DEADLINE).await?;
     ensure!(value(&cluster, 0)? == "newer\n");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_probe_of_the_peer_port_does_not_stop_a_founder() -> Result<()> {
+    let mut cluster = Cluster::prepare(1, &[])?;
+    cluster.spawn(0)?;
+    let address = cluster.members[0].peer_address();
+    // Only the listener that precedes the member answers with 503.
+    let answer =
+        wait::closely_until("an answer", DEADLINE, || async { http::get(&address, "/version") });
+    ensure!(answer.await?.status == 503);
+    cluster.members[0].wait_ready(DEADLINE).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,10 +1,11 @@
 //! backup status, backup now, backup verify.
 
 use chrono::Utc;
-use kvd_api::backup::{BackupReport, FailedAction, LastUpload, RevisionSpan};
+use kvd_api::backup::{BackupReport, FailedAction, LastUpload, OtherHistory, RevisionSpan};
 use kvd_api::error::ErrorKind;
 use kvd_api::health::BACKUP_FAILURE_REMEDY;
 use kvd_backup::time;
+use kvd_base::escape::{self, shell_word};
 use kvd_client::{Code, Error, Subject};
 use serde_json::Value;
 
@@ -52,20 +53,35 @@ pub(crate) async fn backup(
         }
         _ => error.into(),
     })?;
+    let status: BackupReport = parse_status_report(&report)?;
     if json {
         // Parse as generic JSON. Parsing into `BackupReport` would drop any fields that a newer member adds.
-        return Ok(writeln!(to.out, "{}", parse_status_report::<Value>(&report)?)?);
+        writeln!(to.out, "{}", parse_status_report::<Value>(&report)?)?;
+    } else if status.enabled {
+        for (name, value) in status_rows(&status, Utc::now().timestamp()) {
+            writeln!(to.out, "{name:<11} {value}")?;
+        }
     }
-    let status: BackupReport = parse_status_report(&report)?;
     if !status.enabled {
         return Err(Failure::error(
             "this member has no continuous backup: start all members with --backup-to",
         ));
     }
-    for (name, value) in status_rows(&status, Utc::now().timestamp()) {
-        writeln!(to.out, "{name:<11} {value}")?;
+    if matches!(command, BackupCommand::Status(_)) && is_broken(&status) {
+        return Err(Failure::error(
+            "the backup is not restorable: `kvctl doctor` shows what to do",
+        ));
     }
     Ok(())
+}
+
+/// Returns true if the newest upload cannot be restored, or a verification has failed and no audit has passed
+/// since.
+fn is_broken(status: &BackupReport) -> bool {
+    let has_failed_verification = status.verification.as_ref().is_some_and(|last| !last.ok);
+    let is_suspect =
+        status.problem.is_some() || has_failed_verification && status.is_checked != Some(true);
+    is_suspect && status.newest.is_some() && !status.is_complete && !status.waits_for_take_over
 }
 
 /// Returns the label and text of each output line. `now` is in seconds since 1970.
@@ -87,8 +103,9 @@ fn status_rows(status: &BackupReport, now: i64) -> Vec<(&'static str, String)> {
     }
     rows.extend(describe_restorable_ranges(status));
     if let Some(branch) = &status.branch {
-        let text =
-            format!("a clone has written here too: restore this cluster with --branch {branch}");
+        let text = format!(
+            "a clone or a rollback has forked the history: restore this cluster with --branch {branch}"
+        );
         rows.push(("branch", text));
     }
     if let Some(key) = &status.key {
@@ -105,7 +122,34 @@ fn status_rows(status: &BackupReport, now: i64) -> Vec<(&'static str, String)> {
     if let Some(failure) = &status.failure {
         rows.push(("failure", describe_failure(failure, now)));
     }
+    if let Some(history) = status.history.as_ref().filter(|_| !status.other_histories.is_empty()) {
+        rows.push(("history", history.clone()));
+    }
+    for other in &status.other_histories {
+        rows.push(("other", escape::line(&describe_other_history(other)).into_owned()));
+        let url = shell_word(&status.to);
+        let name = shell_word(&other.name);
+        rows.push((
+            "",
+            format!("if nobody needs it: `kvutl backup delete {url} --history={name}`"),
+        ));
+    }
     rows
+}
+
+fn describe_other_history(OtherHistory { name, owners, range }: &OtherHistory) -> String {
+    let owners = if owners.is_empty() {
+        "no owner".to_owned()
+    } else {
+        format!("owner {}", owners.join(" and "))
+    };
+    let range = range.as_ref().map_or_else(|| "no complete full backup".to_owned(), describe_span);
+    format!("{name}, {owners}, {range}")
+}
+
+fn describe_span(span: &RevisionSpan) -> String {
+    let RevisionSpan { first_revision: first, last_revision: last, from, until } = *span;
+    format!("revisions {first} to {last}, {} to {}", time(from), time(until))
 }
 
 fn describe_last_upload(status: &BackupReport) -> String {
@@ -141,10 +185,7 @@ fn describe_restorable_ranges(
     let mut spans: Vec<_> = status.ranges.iter().map(|span| ("range", span)).collect();
     spans.extend(status.gaps.iter().map(|span| ("gap", span)));
     spans.sort_by_key(|(_, span)| span.first_revision);
-    spans.into_iter().map(|(name, span)| {
-        let RevisionSpan { first_revision: first, last_revision: last, from, until } = *span;
-        (name, format!("revisions {first} to {last}, {} to {}", time(from), time(until)))
-    })
+    spans.into_iter().map(|(name, span)| (name, describe_span(span)))
 }
 
 #[cfg(test)]

@@ -5,11 +5,10 @@
 //! surviving member was behind the backup.
 
 use kvd_api::health::{Condition, ConditionName};
-use kvd_backup::Catalog;
+use kvd_backup::{Catalog, Overview, is_foreign};
 use kvd_base::clock::unix_seconds;
 use kvd_base::escape::shell_word;
 use kvd_state::apply;
-use kvd_state::backup::succession::{self, Summary};
 use kvd_state::datadir::remedies::{self, SUFFIX_ADVICE};
 use kvd_state::error::Result;
 
@@ -40,47 +39,20 @@ impl Uploader {
             && apply::ancestors(store).is_empty()
     }
 
-    /// If this cluster is new, looks for older backup histories that it should perhaps have restored, and
-    /// records them in the status. Empty and superseded histories are ignored. `catalog` is the listing of
-    /// `own_history`.
-    pub(crate) async fn find_predecessor(
-        &self,
-        own_history: &str,
-        catalog: &Catalog,
-    ) -> Result<()> {
-        let history_names =
-            if self.is_new_cluster(catalog) && !apply::has_followed(&self.member.store)? {
-                self.repository.histories().await?
-            } else {
-                Vec::new()
-            };
-        let known_predecessors = self.backup.status.predecessors.lock().clone();
-        if !known_predecessors.is_empty()
-            && known_predecessors.iter().all(|(name, _)| history_names.contains(name))
-        {
-            return Ok(());
-        }
-        // History names start with a timestamp that ends in `Z`. Keep those that are not newer than this
-        // cluster's.
-        let mut history_names = Vec::from_iter(history_names.into_iter().filter(|name| {
-            name != own_history && name.split('Z').next() <= own_history.split('Z').next()
-        }));
-        if let Some(owner) = &self.settings.owner
-            && !history_names.is_empty()
-        {
-            let owners = self.repository.owners().await?;
-            history_names.retain(|name| owners.get(name).is_none_or(|other| other == owner));
-        }
-        let mut earlier_histories = Vec::new();
-        for name in history_names {
-            earlier_histories.push(Summary::read(&self.settings.to, &self.repository, name).await?);
-        }
-        earlier_histories.retain(|history| history.has_full);
-        *self.backup.status.predecessors.lock() = succession::current(&earlier_histories)
-            .map(|history| (history.name.clone(), history.to_string()))
+    /// If this cluster is new, records the older histories in the last survey that it should perhaps have
+    /// restored. `catalog` is the listing of `own_history`.
+    pub(crate) fn find_predecessors(&self, own_history: &str, catalog: &Catalog) -> Result<()> {
+        let is_new = self.is_new_cluster(catalog) && !apply::has_followed(&self.member.store)?;
+        let others = self.backup.survey(own_history).into_iter().flat_map(|survey| survey.others);
+        let predecessors: Vec<Overview> = others
+            .filter(|other| is_new && other.has_keys && other.range.is_some())
+            // History names start with a timestamp that ends in `Z`.
+            .filter(|other| other.name.split('Z').next() <= own_history.split('Z').next())
             .collect();
+        let previous =
+            std::mem::replace(&mut *self.backup.status.predecessors.lock(), predecessors);
         let Condition { cause, remedy, .. } = self.backup.predecessor_condition(&self.settings);
-        if !cause.is_empty() {
+        if previous.is_empty() && !cause.is_empty() {
             tracing::warn!(remedy, "{cause}");
         }
         Ok(())
@@ -92,6 +64,13 @@ impl Uploader {
         let mut lost_writes = Vec::new();
         for (name, fork) in apply::ancestors(&self.member.store) {
             let Some(fork) = fork else { continue };
+            // This cluster is a copy of another owner's, which keeps its writes.
+            if self.settings.owner.is_some() {
+                let labels = self.repository.owners().await?.remove(&name).unwrap_or_default();
+                if is_foreign(&labels, self.settings.owner.as_deref()) {
+                    continue;
+                }
+            }
             let last_revision = Catalog::read(&self.repository, &name).await?.last_revision();
             if last_revision > fork.revision {
                 lost_writes.push((name, fork.revision + 1, last_revision));
@@ -101,15 +80,6 @@ impl Uploader {
         let Condition { cause, remedy, .. } = self.backup.lost_writes_condition(&self.settings);
         if !cause.is_empty() {
             tracing::warn!(remedy, "{cause}");
-        }
-        Ok(())
-    }
-
-    pub(crate) async fn forget_deleted_ancestors(&self) -> Result<()> {
-        let lost_writes = &self.backup.status.lost_writes;
-        if !lost_writes.lock().is_empty() {
-            let history_names = self.repository.histories().await?;
-            lost_writes.lock().retain(|(name, ..)| history_names.contains(name));
         }
         Ok(())
     }
@@ -132,7 +102,7 @@ impl Backup {
                  backup history {history}"
             ),
             format!(
-                "That backup history may be the last copy of these writes, so it does not expire, and a \
+                "That backup history may be the last copy of these writes, so a \
                  restore asks which history to use. Save it with `kvutl restore {history_args} \
                  --to-file=lost.db`, and put back what you need. Once that file is safe, `kvutl backup \
                  delete {history_args}` clears this finding. If the old cluster is still running, give this \
@@ -143,15 +113,26 @@ impl Backup {
 
     pub(crate) fn predecessor_condition(&self, settings: &Settings) -> Condition {
         const NAME: ConditionName = ConditionName::BackupPredecessor;
-        let (history_names, descriptions): (Vec<_>, Vec<_>) =
-            self.status.predecessors.lock().iter().cloned().unzip();
-        let (history, subject) = match &history_names[..] {
-            [] => return Condition::good(NAME),
-            [only] => (only.as_str(), "the backup history of another cluster"),
+        let mut predecessors = self.status.predecessors.lock().clone();
+        let is_foreign =
+            |other: &mut Overview| is_foreign(&other.owners, settings.owner.as_deref());
+        let foreign: Vec<Overview> = predecessors.extract_if(.., is_foreign).collect();
+        let url = &settings.to;
+        let (history, subject) = match &predecessors[..] {
+            [] if foreign.is_empty() => return Condition::good(NAME),
+            [] => {
+                let note = format!(
+                    "this cluster is new, and {url} has backups of other owners: {}. If it should contain \
+                     their data, restore it with --restore-from and --restore-history (in the chart, \
+                     restoreFrom and restoreHistory) on empty disks",
+                    describe(&foreign)
+                );
+                return Condition::good_with_note(NAME, note);
+            }
+            [only] => (only.name.as_str(), "the backup history of another cluster"),
             _ => ("HISTORY", "backup histories of other clusters to choose from"),
         };
-        let url = &settings.to;
-        let descriptions = descriptions.join("; ");
+        let descriptions = describe(&predecessors);
         // Released versions of `restore-cluster.sh` delete volumes if `doctor` prints "has started empty".
         // Keep these words, and use them in no other finding.
         let cause =
@@ -175,4 +156,8 @@ impl Backup {
             ),
         )
     }
+}
+
+fn describe(histories: &[Overview]) -> String {
+    histories.iter().map(Overview::to_string).collect::<Vec<_>>().join("; ")
 }
