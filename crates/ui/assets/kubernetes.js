@@ -8,7 +8,7 @@ const SALT = crypto.getRandomValues(new Uint32Array(1))[0];
 /** Returns false if a value is certainly no object, in any encoding. */
 export function mayBeObject(bytes) {
   const text = new TextDecoder('latin1').decode(bytes);
-  return /^k8s(\0|:enc:)/.test(text) || (text.includes('apiVersion') && text.includes('kind'));
+  return /^(\0k8s|k8s\0|k8s:enc:)/.test(text) || (text.includes('apiVersion') && text.includes('kind'));
 }
 
 /** Returns { yaml, title, is_secret } for a value of an API server, and null for any other value. */

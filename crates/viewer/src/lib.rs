@@ -5,16 +5,20 @@
 //! JSON, CBOR (cbor) ───────────────────────────────────────────────┼─► YAML without secrets (viewer)
 //! YAML (yaml) ─────────────────────────────────────────────────────┘
 //! ```
+//!
+//! Each of these may be compressed (frame).
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod cbor;
 mod decode;
+mod frame;
 mod schema;
 mod viewer;
 mod wire;
 mod yaml;
 
+pub use frame::uncompressed_size;
 pub use schema::Schema;
 pub use viewer::{View, Viewer};
 

@@ -118,6 +118,46 @@ fn custom_resources_look_the_same_in_each_encoding() {
     assert_eq!(Viewer::default().yaml(br#"{"apiVersion":"1"}"#), None);
 }
 
+fn frame(algorithm: u8, payload: &[u8]) -> Vec<u8> {
+    let head = [&b"\0k8s"[..], &[algorithm]].concat();
+    let checksum = crc32c::crc32c(&[&head[..], payload].concat());
+    [&head[..], &checksum.to_le_bytes(), payload].concat()
+}
+
+fn compress(object: &[u8], declared_size: usize) -> Vec<u8> {
+    let mut payload = Vec::new();
+    prost::encoding::encode_varint(declared_size as u64, &mut payload);
+    let mut encoder = flate2::bufread::DeflateEncoder::new(object, flate2::Compression::fast());
+    std::io::copy(&mut encoder, &mut payload).unwrap();
+    frame(1, &payload)
+}
+
+#[test]
+fn a_framed_object_looks_like_any_other_and_an_unreadable_one_is_hidden() {
+    let viewer = Viewer::default();
+    let secret = object("v1", "Secret", &field(2, [field(1, "pw"), field(2, "hunter2")].concat()));
+    for value in [frame(0, &secret), compress(&secret, secret.len())] {
+        assert_eq!(viewer.yaml(&value), viewer.yaml(&secret));
+        assert!(crate::uncompressed_size(&value) >= secret.len() as u64);
+    }
+    let large = object("v1", "ConfigMap", &field(2, field(2, vec![b'a'; 4 << 20])));
+    let mut flipped = frame(0, &secret);
+    flipped[5] ^= 1;
+    for value in [
+        flipped,
+        frame(2, &secret),
+        frame(0, &frame(0, &secret)),
+        frame(0, &secret[..secret.len() - 1]),
+        compress(&secret, secret.len() + 1),
+        compress(&large, 100),
+        compress(&large, large.len()),
+        b"\0k8s".to_vec(),
+    ] {
+        let yaml = viewer.yaml(&value).unwrap();
+        assert!(yaml.starts_with("<compressed object") && !yaml.contains("hunter"), "{yaml}");
+    }
+}
+
 proptest::proptest! {
     #[test]
     fn cbor_without_a_kind_is_no_object(content: Vec<u8>, depth in 0..300_usize) {

@@ -8,7 +8,7 @@ use serde_yaml_ng::{Mapping, Value};
 
 use crate::schema::{BUILT_IN, OBJECT, Schema};
 use crate::wire::Fields;
-use crate::{cbor, decode, yaml};
+use crate::{cbor, decode, frame, yaml};
 
 const MAGIC: &[u8] = b"k8s\0";
 /// The start of `k8s:enc:PROVIDER:VERSION:KEY:` and the encrypted bytes.
@@ -42,6 +42,21 @@ pub struct View {
 impl Viewer {
     /// Returns the view of a value of Kubernetes, or `None` for any other value.
     pub fn view(&self, value: &[u8]) -> Option<View> {
+        if !value.starts_with(frame::MAGIC) {
+            return self.view_unframed(value);
+        }
+        // The bytes of an unreadable frame are never shown, because they may contain a Secret's data.
+        frame::read(value).and_then(|object| self.view_unframed(&object)).or_else(|| {
+            let title = format!(
+                "<compressed object that is damaged, unknown or above {}, {}>",
+                size(frame::OBJECT_BYTES_MAX),
+                self.mark(value)
+            );
+            Some(View { yaml: format!("{title}\n"), title, is_secret: false })
+        })
+    }
+
+    fn view_unframed(&self, value: &[u8]) -> Option<View> {
         if let Some(title) = self.encrypted(value) {
             return Some(View { yaml: format!("{title}\n"), title, is_secret: false });
         }

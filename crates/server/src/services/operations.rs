@@ -128,7 +128,7 @@ pub(crate) async fn finish_follow(call: Call, _: ReportRequest) -> Result<Report
 /// Renders a stored Kubernetes object as YAML. The report's `object` is null if the value is not one.
 pub(crate) async fn view(call: Call, request: ViewRequest) -> Result<Payload<Report>> {
     let client = call.client();
-    let bytes = request.value.len() as u64;
+    let bytes = kvd_viewer::uncompressed_size(&request.value);
     let budget = &call.member.budget;
     let reservation = budget.reserve(client, Purpose::Decoded, bytes * VIEW_MEMORY_FACTOR).await?;
     transcode(client, bytes, move || {
