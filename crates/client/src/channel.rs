@@ -448,7 +448,7 @@ impl Slot {
         let limit = self.dial_timeout;
         let route = self.route.clone();
         let mut is_first = true;
-        let connector = tower::service_fn(move |uri: Uri| -> BoxFuture<'static, Opened> {
+        let connector = tower::service_fn(move |_: Uri| -> BoxFuture<'static, Opened> {
             // tonic replaces a broken connection by itself, and the new one would not be verified.
             let may_connect = std::mem::take(&mut is_first) || !is_verified;
             let route = route.clone();
@@ -457,7 +457,7 @@ impl Slot {
                 if !may_connect {
                     return Err(io::Error::other("the connection was closed").into());
                 }
-                let stream = route.open_h2(uri, limit).await?;
+                let stream = route.open_h2(limit).await?;
                 let stream = InspectReader::new(stream, move |_| liveness.note_read());
                 Ok(TokioIo::new(Box::new(stream) as Box<dyn Duplex>))
             })

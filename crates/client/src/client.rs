@@ -350,7 +350,6 @@ impl Client {
     }
 
     /// Returns this client for the whole store.
-    #[cfg(feature = "locks")]
     pub(crate) fn without_namespace(&self) -> Self {
         Client { namespace: Namespace::default(), ..self.clone() }
     }

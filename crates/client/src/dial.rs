@@ -1,5 +1,6 @@
 //! Connections to an endpoint by TCP or a socket file, with or without TLS.
 
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -19,6 +20,7 @@ use crate::duplex::{Duplex, H2};
 #[cfg(any(feature = "tls", feature = "tls-ring"))]
 use crate::endpoint::Security;
 use crate::endpoint::{Address, Endpoint};
+use crate::error::root_cause;
 use crate::tls::TlsOptions;
 
 type Connecting = BoxFuture<'static, io::Result<Box<dyn Duplex>>>;
@@ -69,33 +71,27 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    /// Connects to the endpoint at `uri` for HTTP/2, within `limit`.
-    pub(crate) async fn open_h2(
-        &self,
-        uri: Uri,
-        limit: Duration,
-    ) -> Result<Box<dyn Duplex>, BoxError> {
+    /// Connects to the endpoint for HTTP/2, within `limit`.
+    pub(crate) async fn open_h2(&self, limit: Duration) -> Result<Box<dyn Duplex>, BoxError> {
+        let opening = self.open(H2, Some(limit));
         let is_tcp = matches!(self.endpoint.address(), Address::Tcp { .. });
         if is_tcp && self.tls.is_none() && self.connector.is_none() {
-            // Divides the time among the addresses of a name.
-            let mut tcp = HttpConnector::new();
-            tcp.set_nodelay(true);
-            tcp.set_connect_timeout(Some(limit));
-            return Ok(Box::new(tcp.oneshot(uri).await?.into_inner()));
+            // Without a handshake, only the name's lookup can outlast the limit, and it has its own.
+            return Ok(opening.await?);
         }
-        Ok(timeout(limit, self.open(H2)).await??)
+        Ok(timeout(limit, opening).await??)
     }
 
-    /// Connects to the endpoint, with a TLS handshake if there are options for it.
-    pub(crate) async fn open(&self, protocol: &'static [u8]) -> io::Result<Box<dyn Duplex>> {
+    /// Connects to the endpoint, with a TLS handshake if there are options for it. `tcp_limit` is divided
+    /// among the addresses of a name.
+    pub(crate) async fn open(
+        &self,
+        protocol: &'static [u8],
+        tcp_limit: Option<Duration>,
+    ) -> io::Result<Box<dyn Duplex>> {
         let plain: Box<dyn Duplex> = match (&self.connector, self.endpoint.address()) {
             (Some(Connector(connect)), _) => connect(&self.endpoint).await?,
-            (None, Address::Tcp { host, port }) => {
-                let host = host.trim_start_matches('[').trim_end_matches(']');
-                let stream = TcpStream::connect((host, *port)).await?;
-                stream.set_nodelay(true)?;
-                Box::new(stream)
-            }
+            (None, Address::Tcp { .. }) => Box::new(connect_tcp(&self.endpoint, tcp_limit).await?),
             (None, Address::Unix { path }) => Box::new(UnixStream::connect(path).await?),
         };
         match &self.tls {
@@ -103,6 +99,20 @@ impl Route {
             Some(tls) => tls.secure(plain, self.endpoint.host(), protocol).await,
         }
     }
+}
+
+/// Falls back between IPv6 and IPv4 if the preferred address does not answer quickly.
+async fn connect_tcp(endpoint: &Endpoint, limit: Option<Duration>) -> io::Result<TcpStream> {
+    let uri: Uri = endpoint.uri().parse().map_err(io::Error::other)?;
+    let mut connector = HttpConnector::new();
+    connector.set_nodelay(true);
+    connector.set_connect_timeout(limit);
+    let stream = connector.oneshot(uri).await.map_err(|error| {
+        // Callers tell a refusal by its kind.
+        let cause = error.source().and_then(|cause| cause.downcast_ref::<io::Error>());
+        io::Error::new(cause.map_or(io::ErrorKind::Other, io::Error::kind), root_cause(&error))
+    })?;
+    Ok(stream.into_inner())
 }
 
 /// Connects to an endpoint for HTTP/1.1, with TLS if its scheme says so. Reads the certificates
@@ -119,5 +129,5 @@ pub async fn connect_http1(
         tls: (endpoint.security() == Security::Always).then(|| tls.clone()),
         connector: None,
     };
-    route.open(HTTP1).await
+    route.open(HTTP1, None).await
 }

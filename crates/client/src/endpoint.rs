@@ -125,7 +125,7 @@ impl Endpoint {
     }
 
     /// Returns the address for tonic, which never handles TLS itself.
-    fn uri(&self) -> String {
+    pub(crate) fn uri(&self) -> String {
         match &self.address {
             Address::Tcp { host, port } => format!("http://{host}:{port}"),
             Address::Unix { path } => format!("unix:{path}"),

@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use crate::client::Client;
 use crate::error::Result;
 use crate::pause::jittered;
-use crate::services::kv::{GetOptions, GetResponse};
+use crate::services::kv::{GetOptions, GetResponse, copied};
 use crate::watch::{WatchOptions, WatchResponse, WatchStream, WatchUpdate};
 use crate::{SortOrder, SortTarget};
 
@@ -28,13 +28,14 @@ pub(super) async fn for_turn(client: &Client, prefix: &Bytes, revision: i64) -> 
             .sort(SortTarget::Create, SortOrder::Descend)
             .limit(1);
         let response = read(client, prefix, earlier).await?;
-        let Some(last) = response.kvs.into_iter().next() else {
+        // A slice would keep the whole response in memory during the wait.
+        let Some(key) = response.kvs.into_iter().next().map(|kv| copied(kv.key)) else {
             return Ok(());
         };
         let seen_at = response.header.map_or(0, |header| header.revision);
         // A member without a leader ends this stream's watch, so the queue is read at another member.
         let stream = client.with_required_leader().watch_stream();
-        match deleted(&stream, &last.key, seen_at).await {
+        match deleted(&stream, &key, seen_at).await {
             Ok(_) => {}
             // The revision was compacted before the watch began again, or no server can answer.
             Err(error) if error.is_compacted() || error.is_temporary() => {

@@ -133,7 +133,7 @@ impl Client {
 }
 
 async fn ask(route: &Route, path: &str, dial_timeout: Duration) -> io::Result<String> {
-    let stream = timeout(dial_timeout, route.open(HTTP1))
+    let stream = timeout(dial_timeout, route.open(HTTP1, Some(dial_timeout)))
         .await
         .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     let request = Request::get(path)

@@ -19,8 +19,8 @@ impl Client {
     /// changes are delivered, even if the connection is lost in between. A watch leaves a member that has
     /// no leader, and reports an [interruption](Watch::interruption) until it finds a member that has one.
     ///
-    /// To resume, a quiet watch needs the server to retain its history for longer than
-    /// `--watch-progress-notify-interval`, ten minutes by default. Otherwise it may end as
+    /// To resume, a quiet watch needs the server to retain its history for more than twice
+    /// `--watch-progress-notify-interval`, so 20 minutes by default. Otherwise it may end as
     /// [compacted](Error::is_compacted).
     ///
     /// Unread watches of this method can stall their connection. If many may stay unread, use

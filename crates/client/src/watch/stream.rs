@@ -22,6 +22,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::pause::jittered;
 use crate::retry::{from_status, never_answered, stream_failed};
+use crate::services::kv::GetOptions;
 
 /// Maximum number of unread responses of a watch on a shared stream.
 pub(super) const UNREAD_MAX: usize = 16;
@@ -48,6 +49,8 @@ pub(super) struct Entry {
     /// The revision after the last hidden notification. The watch resumes there only if its start revision
     /// was compacted, because a restored cluster may not have reached it.
     quiet_until: i64,
+    /// The revision of the member when it last confirmed the watch.
+    member_revision: i64,
     responses: mpsc::Sender<Result<WatchResponse>>,
     /// The slot for the error that ends the watch, kept free in a full buffer.
     last: mpsc::OwnedPermit<Result<WatchResponse>>,
@@ -66,6 +69,7 @@ impl Entry {
         Some(Entry {
             wants_progress: request.progress_notify,
             quiet_until: 0,
+            member_revision: 0,
             request: WatchCreateRequest { progress_notify: true, ..request },
             last: responses.clone().try_reserve_owned().ok()?,
             responses,
@@ -97,6 +101,22 @@ impl Entry {
         self.created.as_ref().is_some_and(|(_, until)| *until <= now)
     }
 
+    /// Moves the start to `quiet_until` if the cluster has reached it. Otherwise the cluster was restored,
+    /// so this ends the watch with `compacted`, and returns `None`.
+    async fn skip_quiet_period(mut self, client: Client, compacted: Error) -> Option<Entry> {
+        let is_reached = |revision| revision + 1 >= self.quiet_until;
+        if !is_reached(self.member_revision) {
+            // A linearizable read tells a member that lags from a restored one.
+            let response = client.get(&self.request.key, GetOptions::new().count_only()).await;
+            if !response.is_ok_and(|it| is_reached(it.header.unwrap_or_default().revision)) {
+                self.fail(compacted);
+                return None;
+            }
+        }
+        self.advance_to(self.quiet_until);
+        Some(self)
+    }
+
     /// Waits until half of the buffer is free. Returns `None` if the reader is gone.
     async fn caught_up(self) -> Option<Entry> {
         let room = self.responses.reserve_many(UNREAD_MAX / 2).await.is_ok();
@@ -119,7 +139,8 @@ pub(super) struct Task {
     /// The ID of a full watch that is alone on its stream, and its next response. The stream is not
     /// read until there is room.
     full: Option<(i64, WatchResponse)>,
-    /// Watches whose readers fell behind. They are requested again when the readers have caught up.
+    /// Watches that are requested again when their readers have caught up, or when they have skipped a
+    /// compaction.
     behind: FuturesUnordered<BoxFuture<'static, Option<Entry>>>,
     /// True if progress was requested and the request was not sent yet.
     progress: bool,
@@ -334,11 +355,11 @@ impl Task {
             }
         } else if message.canceled {
             wire.joiner.forget(id);
-            if let Some(mut entry) = self.active.remove(&id) {
+            if let Some(entry) = self.active.remove(&id) {
                 let skippable = entry.request.start_revision + 1..=entry.quiet_until;
                 if skippable.contains(&message.compact_revision) {
-                    entry.advance_to(entry.quiet_until);
-                    self.waiting.push_back(entry);
+                    let client = self.client.without_namespace();
+                    self.behind.push(Box::pin(entry.skip_quiet_period(client, canceled(message))));
                 } else {
                     entry.fail(canceled(message));
                 }
@@ -385,6 +406,7 @@ impl Task {
             return Ok(());
         }
         let header = message.header.unwrap_or_default();
+        entry.member_revision = header.revision;
         if entry.request.start_revision == 0 {
             // A watch that continues on another stream begins at the same revision.
             entry.request.start_revision = header.revision + 1;
@@ -411,11 +433,16 @@ impl Task {
             response.header.revision = response.header.revision.max(reached);
         }
         let next = response.next_revision();
+        let has_events = !response.is_progress_notify();
         let refused = match entry.responses.try_send(Ok(response)) {
             Err(TrySendError::Full(Ok(response))) => response,
             // If the reader has just gone, `dropped` is notified.
             _ => {
                 entry.advance_to(next);
+                if has_events {
+                    // After a restore, an event can be older than the last hidden notification.
+                    entry.quiet_until = 0;
+                }
                 return;
             }
         };

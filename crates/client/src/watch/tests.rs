@@ -298,6 +298,19 @@ async fn a_quiet_watch_skips_a_compaction_that_hidden_progress_has_covered() {
 }
 
 #[tokio::test]
+async fn a_quiet_watch_ends_as_compacted_if_the_cluster_has_gone_back() {
+    let progress = Ok(wire::WatchResponse { header: header(20), ..Default::default() });
+    let (_fake, client) = start(vec![
+        Act { answers: vec![created(0, 3), progress], stays: false },
+        Act { answers: vec![created(0, 19), Ok(ended(0, 15, ""))], stays: true },
+        Act { answers: vec![created(1, 19), events(1, &[21], false)], stays: true },
+    ])
+    .await;
+    let mut watch = client.watch("a", WatchOptions::new()).await.expect("watch");
+    assert!(watch.next().await.expect_err("compacted").is_compacted());
+}
+
+#[tokio::test]
 async fn a_waiter_reads_again_if_a_member_that_is_behind_reports_no_deletion() {
     for is_deleted in [false, true] {
         let mut response = events(0, &[10], false).expect("response");
