@@ -23,6 +23,9 @@ use args::{Environment, ParsedCommandLine};
 use failure::{Failure, Outcome};
 use print::{MessageWriter, Streams};
 
+/// The capacity of a pipe on Linux.
+const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
+
 fn main() -> ExitCode {
     if let Some(code) = commands::run_completion_if_requested() {
         return code;
@@ -30,7 +33,7 @@ fn main() -> ExitCode {
     kvd_client::name_flags_in_errors();
     let words: Vec<OsString> = std::env::args_os().skip(1).collect();
     let environment = Environment::new(std::env::vars_os());
-    let mut out = BufWriter::new(io::stdout().lock());
+    let mut out = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, io::stdout().lock());
     let mut err = MessageWriter::new(io::stderr());
     let mut streams = Streams { out: &mut out, err: &mut err };
     if v2::is_api_v2_selected() {

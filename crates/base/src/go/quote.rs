@@ -14,7 +14,7 @@ pub fn quote(bytes: &[u8]) -> String {
             push_escaped(&mut quoted, character);
         }
         for byte in chunk.invalid() {
-            push(&mut quoted, format_args!("\\x{byte:02x}"));
+            push_hex_escape(&mut quoted, *byte);
         }
     }
     quoted.push('"');
@@ -32,13 +32,21 @@ fn push_escaped(quoted: &mut String, character: char) {
         '\r' => quoted.push_str("\\r"),
         '\t' => quoted.push_str("\\t"),
         '\u{0b}' => quoted.push_str("\\v"),
-        _ if is_printable(character) => quoted.push(character),
+        ' '..='~' => quoted.push(character),
+        '\0'..='\x7f' => push_hex_escape(quoted, character as u8),
+        _ if character.is_alphanumeric() || is_printable(character) => quoted.push(character),
         _ => match u32::from(character) {
-            code @ (..0x20 | 0x7f) => push(quoted, format_args!("\\x{code:02x}")),
             code @ ..0x1_0000 => push(quoted, format_args!("\\u{code:04x}")),
             code => push(quoted, format_args!("\\U{code:08x}")),
         },
     }
+}
+
+/// Appends a byte as `\x..`, many times faster than `write!` does.
+#[inline]
+pub fn push_hex_escape(text: &mut String, byte: u8) {
+    let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+    text.extend(['\\', 'x', digit(byte >> 4), digit(byte & 0xf)]);
 }
 
 fn push(quoted: &mut String, text: std::fmt::Arguments<'_>) {
@@ -46,12 +54,13 @@ fn push(quoted: &mut String, text: std::fmt::Arguments<'_>) {
     let _ = quoted.write_fmt(text);
 }
 
-/// Go's `IsPrint`: letters, marks, numbers, punctuation, symbols and the ASCII space. Rust escapes
+/// Go's `IsPrint` outside of ASCII: letters, marks, numbers, punctuation and symbols. Rust escapes
 /// by the same Unicode categories, but escapes a mark at the start of a text. The letter in front
 /// prevents that.
 fn is_printable(character: char) -> bool {
-    let pair: String = ['a', character].iter().collect();
-    matches!(character, '\'' | '"' | '\\') || pair.escape_debug().eq(pair.chars())
+    let mut pair = [b'a'; 5];
+    let length = 1 + character.encode_utf8(&mut pair[1..]).len();
+    str::from_utf8(&pair[..length]).is_ok_and(|pair| pair.escape_debug().eq(pair.chars()))
 }
 
 /// Reads the quoted string at the start of `text`, in double quotes or backquotes. Returns it with

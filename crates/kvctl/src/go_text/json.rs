@@ -16,14 +16,12 @@ impl Object {
         Object { text: "{".to_owned() }
     }
 
-    /// Adds a field whose value is already encoded as JSON.
+    /// Adds a field whose value is already encoded as JSON. `name` must need no escaping.
     pub(crate) fn raw_field(mut self, name: &str, value: &str) -> Self {
         if self.text.len() > 1 {
             self.text.push(',');
         }
-        self.text.push_str(&encode_string(name));
-        self.text.push(':');
-        self.text.push_str(value);
+        self.text.extend(["\"", name, "\":", value]);
         self
     }
 
@@ -55,8 +53,13 @@ impl Object {
     }
 
     pub(crate) fn list_field(self, name: &str, values: impl IntoIterator<Item = String>) -> Self {
-        let list = encode_array(values);
-        if list == "[]" { self } else { self.raw_field(name, &list) }
+        let mut values = values.into_iter();
+        let Some(first) = values.next() else { return self };
+        let mut object = self.raw_field(name, "[");
+        object.text += &first;
+        values.for_each(|value| object.text.extend([",", &value]));
+        object.text.push(']');
+        object
     }
 
     pub(crate) fn finish(mut self) -> String {
@@ -73,7 +76,7 @@ pub(crate) fn encode_array(values: impl IntoIterator<Item = String>) -> String {
 
 /// Encodes bytes as Go does: base64 in quotes.
 pub(crate) fn encode_base64(value: &[u8]) -> String {
-    format!("\"{}\"", STANDARD.encode(value))
+    ["\"", &STANDARD.encode(value), "\""].concat()
 }
 
 /// Quotes a string and escapes the characters that Go escapes, among them `<`, `>` and `&`.

@@ -1,6 +1,7 @@
 //! The `simple` format: human-readable text, with each key and each value on a separate line.
 
 use kvd_autopilot::status::Status;
+use kvd_base::go::quote::push_hex_escape;
 use kvd_client::pb::response_op::Response;
 use kvd_client::pb::{
     AlarmResponse, AlarmType, AuthRoleGetResponse, AuthRoleListResponse, AuthStatusResponse,
@@ -35,9 +36,9 @@ impl SimplePrinter {
 
     fn print_line(&self, to: &mut Streams<'_>, bytes: &[u8]) -> Outcome {
         if self.hex {
-            for byte in bytes {
-                write!(to.out, "\\x{byte:02x}")?;
-            }
+            let mut text = String::with_capacity(4 * bytes.len());
+            bytes.iter().for_each(|byte| push_hex_escape(&mut text, *byte));
+            to.out.write_all(text.as_bytes())?;
         } else {
             to.out.write_all(bytes)?;
         }
