@@ -9,6 +9,7 @@ pub mod go;
 pub mod ids;
 pub mod log_limit;
 pub mod os_error;
+pub mod part_file;
 pub mod refusal_log;
 pub mod secret;
 pub mod seed;

@@ -9,8 +9,8 @@ use std::io::{ErrorKind, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use kvd_base::directory::{NameSync, PART, replace_with};
 use kvd_base::escape::shell_word;
+use kvd_base::part_file::PartFile;
 use serde::{Deserialize, Serialize};
 
 use crate::failure::Failure;
@@ -40,6 +40,12 @@ impl Profiles {
         }
     }
 
+    /// Returns true if it cannot be established whether the file exists, as for a user who may not enter
+    /// `HOME`.
+    pub(crate) fn is_out_of_reach() -> bool {
+        profiles_path().is_some_and(|path| path.try_exists().is_err())
+    }
+
     fn load_from(path: &Path) -> Result<Profiles, Failure> {
         let wrong = |why: &str| Failure::error(format!("{}: {why}", path.display()));
         let text = match kvd_base::text_file::read(path) {
@@ -67,7 +73,9 @@ impl Profiles {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::create_dir_all(folder)?;
         let text = serde_json::to_vec_pretty(self).map_err(std::io::Error::from)?;
-        Ok(replace_with(path, PART, 0o600, NameSync::IfPossible, |file| file.write_all(&text))?)
+        let mut part = PartFile::create(path)?;
+        part.file.write_all(&text)?;
+        Ok(part.persist()?)
     }
 
     /// Returns the named profile, or the current one if `name` is `None`.

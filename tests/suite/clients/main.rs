@@ -18,6 +18,7 @@ mod kvctl_daily;
 mod kvctl_distance;
 mod kvctl_hints;
 mod kvctl_incidents;
+mod kvctl_jobs;
 mod kvctl_lock;
 mod kvctl_outcomes;
 mod kvctl_scripts;

@@ -40,7 +40,16 @@ pub(super) fn profile_flags(
     globals: &Globals,
     matches: &ArgMatches,
 ) -> Result<(Option<String>, Vec<OsString>), Failure> {
-    let profiles = Profiles::load()?;
+    let profiles = match Profiles::load() {
+        Err(failure) if globals.profile().is_none() && Profiles::is_out_of_reach() => {
+            // A profile might select another cluster than the default one.
+            if is_on_command_line(matches, "endpoints") || globals.discovery().is_some() {
+                return Ok((None, Vec::new()));
+            }
+            return Err(failure.append_details("To continue without profiles, add --endpoints.\n"));
+        }
+        profiles => profiles?,
+    };
     let Some(profile) = profiles.find(globals.profile())? else {
         return Ok((None, Vec::new()));
     };

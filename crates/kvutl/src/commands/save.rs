@@ -1,13 +1,13 @@
 //! snapshot save: makes a snapshot file from the data directory of a stopped member, for a cluster
 //! that cannot be started any more. `kvctl snapshot save` makes one from a running member.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Seek, Write};
 use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
-use kvd_base::directory::{NameSync, PART, replace_with};
+use kvd_base::part_file::PartFile;
 use kvd_raft::wal;
 use kvd_state::datadir::identity;
 use kvd_state::datadir::snapshot;
@@ -69,6 +69,12 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
     let named = || path.display().to_string();
     let mut target = File::options().write(true).open(path).with_context(named)?;
     if target.metadata().with_context(named)?.is_file() {
+        if let Err(TryLockError::WouldBlock) = target.try_lock() {
+            return Err(Failure::new(format!(
+                "another job is writing {}: wait for it, or choose another name",
+                path.display()
+            )));
+        }
         target.set_len(0).with_context(named)?;
     }
     let mut spool = tempfile::tempfile()?;
@@ -83,8 +89,10 @@ fn save_into(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
 /// Writes the database and its hash under a temporary name, so that an incomplete file never has
 /// the final name.
 fn save(store: &kvd_mvcc::Store, path: &Path) -> Outcome {
-    Ok(replace_with(path, PART, 0o600, NameSync::IfPossible, |file| write(store, file))
-        .with_context(|| format!("cannot save {}", path.display()))?)
+    let context = || format!("cannot save {}", path.display());
+    let mut part = PartFile::create(path).with_context(context)?;
+    write(store, &mut part.file).with_context(context)?;
+    Ok(part.persist().with_context(context)?)
 }
 
 /// Writes the database and its hash to `file`.

@@ -1,6 +1,6 @@
 //! The destination of a snapshot: a file, or a pipe or device.
 //!
-//! A file is written as `NAME.part` and renamed when it is complete and on disk, so a failure never
+//! A file is written as a [`PartFile`] and renamed when it is complete and on disk, so a failure never
 //! damages an older file. Pipes and devices cannot be replaced, so they are written in place.
 
 use std::fs::{self as blocking, Metadata};
@@ -10,10 +10,10 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use kvd_base::directory::{self, NameSync};
 use kvd_base::go::error::os_error;
+use kvd_base::part_file::PartFile;
 use rustix::io::Errno;
-use tokio::fs::{self, File, OpenOptions};
+use tokio::fs::{File, OpenOptions};
 use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
 use tokio::time::sleep;
@@ -23,8 +23,8 @@ const PIPE_READER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The destination of a snapshot.
 pub(super) enum Destination {
-    /// A regular file. The snapshot is written to `part`, which is then renamed to `path`.
-    File { path: PathBuf, part: PathBuf },
+    /// A regular file.
+    File(PathBuf),
     /// A named pipe, whose reader may open it later.
     Pipe(PathBuf),
     /// Standard output, under a name such as `/dev/stdout`.
@@ -41,7 +41,7 @@ impl Destination {
         let refused = |why: &str| Err(format!("{} is {why}: specify a file", path.display()));
         // If the path cannot be examined, opening it will report the reason.
         let Ok(metadata) = blocking::metadata(path) else {
-            return Ok(Destination::for_file(path));
+            return Ok(Destination::File(path.to_owned()));
         };
         let kind = metadata.file_type();
         if kind.is_fifo() {
@@ -57,20 +57,14 @@ impl Destination {
         } else if kind.is_char_device() {
             Ok(Destination::Device(path.to_owned()))
         } else {
-            Ok(Destination::for_file(path))
+            Ok(Destination::File(path.to_owned()))
         }
-    }
-
-    fn for_file(path: &Path) -> Destination {
-        let mut part = path.as_os_str().to_owned();
-        part.push(directory::PART);
-        Destination::File { path: path.to_owned(), part: part.into() }
     }
 
     /// Reports whether the destination is a stream rather than a regular file. Messages then go to standard
     /// error.
     pub(super) fn is_stream(&self) -> bool {
-        !matches!(self, Destination::File { .. })
+        !matches!(self, Destination::File(_))
     }
 
     /// Opens the destination. Waits for the reader of a pipe.
@@ -78,10 +72,7 @@ impl Destination {
         let mut options = OpenOptions::new();
         options.write(true);
         let (path, opened) = match self {
-            Destination::File { part, .. } => {
-                options.create(true).truncate(true).mode(0o600);
-                (part.as_path(), options.open(part).await.map(Sink::File))
-            }
+            Destination::File(path) => (path.as_path(), Sink::for_file(path)),
             Destination::Device(path) => {
                 (path.as_path(), options.open(path).await.map(Sink::from_stream))
             }
@@ -101,29 +92,6 @@ impl Destination {
             let why = os_error(&error);
             format!("could not open {path} (open {path}: {why})")
         })
-    }
-
-    /// Renames the finished `.part` file to its final name.
-    pub(super) fn rename_to_final_path(&self) -> Result<(), String> {
-        let Destination::File { path, part } = self else {
-            return Ok(());
-        };
-        directory::rename(part, path, NameSync::IfPossible).map_err(|error| {
-            let part = part.display();
-            let path = path.display();
-            format!("could not rename {part} to {path} ({error})")
-        })
-    }
-
-    /// Removes the incomplete file. Returns a message for the user if that fails.
-    pub(super) async fn remove_partial_file(&self) -> Option<String> {
-        let Destination::File { part, .. } = self else {
-            return None;
-        };
-        let error = fs::remove_file(part).await.err()?;
-        let part = part.display();
-        (error.kind() != io::ErrorKind::NotFound)
-            .then(|| format!("{part} is incomplete and could not be removed: {error}\n"))
     }
 }
 
@@ -149,27 +117,37 @@ async fn open_pipe(path: &Path) -> io::Result<pipe::Sender> {
 
 /// An open destination.
 pub(super) enum Sink {
-    File(File),
+    File(File, PartFile),
     Stream(Box<dyn AsyncWrite + Unpin>),
 }
 
 impl Sink {
+    fn for_file(path: &Path) -> io::Result<Sink> {
+        let part = PartFile::create(path)?;
+        Ok(Sink::File(File::from_std(part.file.try_clone()?), part))
+    }
+
     fn from_stream(stream: impl AsyncWrite + Unpin + 'static) -> Sink {
         Sink::Stream(Box::new(stream))
     }
 
     pub(super) async fn write(&mut self, chunk: &[u8]) -> io::Result<()> {
         match self {
-            Sink::File(file) => file.write_all(chunk).await,
+            Sink::File(file, _) => file.write_all(chunk).await,
             Sink::Stream(stream) => stream.write_all(chunk).await,
         }
     }
 
-    /// Waits until everything is written, and for a file until it is on disk.
-    pub(super) async fn finish(mut self) -> io::Result<()> {
-        match &mut self {
-            Sink::File(file) => file.sync_all().await,
-            Sink::Stream(stream) => stream.flush().await,
+    /// Waits until everything is written, and for a file until it is on disk under its final name.
+    pub(super) async fn finish(self) -> io::Result<()> {
+        match self {
+            Sink::File(mut file, part) => {
+                // Only `flush` reports the failure of the last write.
+                file.flush().await?;
+                file.sync_all().await?;
+                part.persist()
+            }
+            Sink::Stream(mut stream) => stream.flush().await,
         }
     }
 }

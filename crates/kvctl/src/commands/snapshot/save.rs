@@ -50,8 +50,7 @@ pub(super) async fn save(globals: &Globals, words: &[OsString], to: &mut Streams
             if failure.diagnosis == Some(DiagnosisKind::Timeout) {
                 failure.details.insert_str(0, OFFLINE_SNAPSHOT_HINT);
             }
-            let cleanup_error = destination.remove_partial_file().await;
-            return Err(failure.append_details(&cleanup_error.unwrap_or_default()));
+            return Err(failure);
         }
     };
     let messages: &mut dyn Write = if destination.is_stream() { to.err } else { to.out };
@@ -77,7 +76,6 @@ async fn fetch_snapshot(client: &Client, destination: &Destination) -> Result<St
     let snapshot = client.snapshot().await.map_err(transfer_failure)?;
     let version = snapshot.version().to_owned();
     write_and_verify(snapshot, sink).await?;
-    destination.rename_to_final_path().map_err(interrupted_failure)?;
     Ok(version)
 }
 
@@ -112,7 +110,7 @@ async fn write_and_verify(mut snapshot: Snapshot, mut sink: Sink) -> Outcome {
     }
     sink.finish()
         .await
-        .map_err(|err| interrupted_failure(format!("could not fsync snapshot: {err}")))
+        .map_err(|err| interrupted_failure(format!("could not save snapshot: {err}")))
 }
 
 fn transfer_failure(error: kvd_client::Error) -> Failure {
