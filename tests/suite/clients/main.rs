@@ -14,6 +14,7 @@ mod http;
 mod kvctl;
 mod kvctl_accidents;
 mod kvctl_apply;
+mod kvctl_batches;
 mod kvctl_daily;
 mod kvctl_distance;
 mod kvctl_hints;

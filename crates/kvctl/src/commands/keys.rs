@@ -1,5 +1,6 @@
 //! The commands for keys, leases, watches and locks.
 
+pub(crate) mod batches;
 mod conditional;
 pub(crate) mod copy;
 pub(crate) mod edit;

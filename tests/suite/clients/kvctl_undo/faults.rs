@@ -129,6 +129,8 @@ async fn a_split_revert_takes_back_a_chain_of_moves_from_its_end() -> Result<()>
             "{revision}: {values}"
         );
     }
+    assert_eq!(shell.run("kvctl get a z")?, "b\nb\nc\nc\nd\nd\n");
+    ensure!(shell.run("kvctl get a z --rev=8")? != shell.run("kvctl get a z")?, "it was not split");
     Ok(())
 }
 
@@ -232,10 +234,65 @@ async fn a_key_that_only_looks_like_a_copy_can_be_reverted_alone() -> Result<()>
     let shell = Shell(Cluster::start(1, &[]).await?);
     shell.run(
         r"kvctl put app/new-ui true; kvctl put app/maintenance false
-        printf '\ndel app/new-ui\nput app/maintenance true\n\n\n' | kvctl txn; kvctl put app/new-ui beta",
+        printf '\nput app/maintenance true\ndel app/new-ui\n\n\n' | kvctl txn; kvctl put app/new-ui beta",
     )?;
     shell.expect("kvctl revert --undo=4 --yes", 0, "revert it alone")?;
     shell.expect("kvctl revert app/maintenance --undo=4 --yes", 0, "reverted 1 key")?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_overwritten_key_is_a_copy_only_if_a_move_can_have_written_it() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &["--unsafe-no-fsync"]).await?);
+    let client = Client::builder(shell.0.client_urls()).request_timeout(DEADLINE).build()?;
+    let revision = async || -> Result<i64> {
+        Ok(client.get("a", GetOptions::new()).await?.header.context("a header")?.revision)
+    };
+    let functions = r#"fill() { seq -f "{\"key\":\"$1/%g\",\"value\":\"$2\"}" $n | kvctl import --overwrite; }
+        txn() { printf '\n%s\n%s\n%s\n\n\n' "$@" | kvctl txn; }"#;
+    for (count, accident, is_move) in [
+        (130, "kvctl del --prefix count/; fill limit 0", false),
+        (2, "fill limit 0; kvctl del --prefix count/", false),
+        (2, "txn 'del --prefix count/' 'put limit/1 0' 'put limit/2 0'", false),
+        (2, "kvctl mv count/ limit/ --overwrite", true),
+        (130, "kvctl mv count/ limit/ --overwrite", true),
+    ] {
+        let run = |script: &str| shell.run(&format!("n={count}; {functions}; {script}"));
+        for is_rewind in [true, false] {
+            run(
+                "kvctl del --prefix count/; kvctl del --prefix limit/; fill count 0; fill limit 100",
+            )?;
+            let good = revision().await?;
+            run(accident)?;
+            let bad = revision().await?;
+            let period = if is_rewind {
+                format!("--to={good} --until={bad}")
+            } else {
+                format!("--undo={}-{bad}", good + 1)
+            };
+            run(&format!("fill count 7; kvctl revert {period} --yes"))?;
+            let limits = shell.run("kvctl get limit/ --prefix --print-value-only")?;
+            let expected = if is_move { "0\n" } else { "100\n" };
+            assert_eq!(limits, expected.repeat(count), "{accident}, {period}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_flood_with_the_value_of_a_deleted_key_makes_room_for_it() -> Result<()> {
+    let shell = start().await?;
+    let before = shell.run("kvctl put old/replicas 1 >/dev/null; kvctl get old --prefix")?;
+    shell.run(
+        r#"kvctl quota set old --keys=300; kvctl del old/ --prefix; kvctl put old-copy/replicas 1
+        seq -f '{"key":"old-flood/%g","value":"1"}' 299 | kvctl import"#,
+    )?;
+    // Without room for the source, the key whose name matches stays.
+    shell.expect("kvctl quota set old/ --keys=1; kvctl revert old --to=202 --yes", 1, "quota")?;
+    let rest = keys(&shell, "old-")?;
+    ensure!(rest.len() <= 100 && rest[0] == "old-copy/replicas", "{rest:?}");
+    shell.run("kvctl quota delete old/; kvctl revert old --to=202 --yes")?;
+    assert_eq!(shell.run("kvctl get old --prefix")?, before);
     Ok(())
 }
 

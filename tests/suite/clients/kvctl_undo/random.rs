@@ -101,6 +101,8 @@ struct Trial<'s> {
     /// The number of keys in `old/`.
     size: usize,
     has_leases: bool,
+    /// The number of different values.
+    value_count: usize,
     /// The probability that the other client writes before a write of `kvctl`.
     contention: f64,
     history: History,
@@ -119,6 +121,7 @@ impl<'s> Trial<'s> {
             prefix: format!("{seed}/"),
             size: random.random_range(1..=9),
             has_leases: random.random_bool(0.4),
+            value_count: random.random_range(1..=4),
             contention: *[0.0, 0.1, 0.4].choose(&mut random).context("a choice")?,
             history: History::default(),
             revision: header.context("a header")?.revision,
@@ -129,7 +132,7 @@ impl<'s> Trial<'s> {
     }
 
     async fn play(&mut self) -> Result<()> {
-        let names = ["del", "mv", "mv", "mv", "cp", "import", "apply"];
+        let names = ["del", "mv", "mv", "mv", "cp", "import", "apply", "txn"];
         let name = *names.choose(&mut self.random).context("a choice")?;
         self.history.is_move = name == "mv";
         let mut command = self.prepare(name).await?;
@@ -161,6 +164,9 @@ impl<'s> Trial<'s> {
 
     /// Writes the keys and files for the accident `name`, and returns its command.
     async fn prepare(&mut self, name: &str) -> Result<String> {
+        if name == "txn" {
+            return self.prepare_job().await;
+        }
         let prefix = self.prefix.clone();
         let overwrites = name == "apply" || self.random.random_bool(0.5);
         let is_copy = ["cp", "mv"].contains(&name);
@@ -207,9 +213,30 @@ impl<'s> Trial<'s> {
         })
     }
 
+    /// Prepares a job that deletes `old/` and overwrites `new/`. It moves nothing, although values are equal.
+    async fn prepare_job(&mut self) -> Result<String> {
+        let prefix = self.prefix.clone();
+        self.size = self.size.min(BATCH_KEYS_MAX);
+        let mut conditions = String::new();
+        let mut operations = format!("del --prefix {prefix}old/\n");
+        for index in 0..self.size {
+            let value = self.random_value();
+            self.put(&format!("{prefix}old/{index}"), &value, 0).await?;
+            self.put(&format!("{prefix}new/{index}"), "setting", 0).await?;
+            conditions += &format!("version(\"{prefix}new/{index}\") > \"0\"\n");
+            operations += &format!("put {prefix}new/{index} {value}\n");
+        }
+        fs::write(
+            self.stage.shell.0.folder().join("job"),
+            format!("{conditions}\n{operations}\n\n"),
+        )?;
+        self.read_history(Author::OtherClient).await?;
+        Ok("kvctl txn <job".to_owned())
+    }
+
     /// Few values are in use, so that unrelated keys often share one.
     fn random_value(&mut self) -> String {
-        format!("value-{}", self.random.random_range(0..4))
+        format!("value-{}", self.random.random_range(0..self.value_count))
     }
 
     fn random_lease(&mut self) -> i64 {
@@ -228,7 +255,7 @@ impl<'s> Trial<'s> {
         let writes =
             self.history.writes[start..].iter().filter(|write| write.author == Author::Accident);
         let revisions: BTreeSet<_> = writes.map(|write| write.revision).collect();
-        if name == "del" {
+        if name == "del" || name == "txn" {
             let flag = if self.random.random_bool(0.7) { " --with-leases" } else { "" };
             return Ok(revisions
                 .first()

@@ -3,7 +3,6 @@
 //! Up to [`BATCH_KEYS_MAX`] keys are handled in one transaction, so other clients see all of the change or
 //! none. A larger folder takes several transactions, and `mv` deletes the old keys at the end.
 
-use bytes::Bytes;
 use kvd_base::amounts::counted;
 use kvd_client::pb::response_op::Response;
 use kvd_client::{
@@ -23,9 +22,9 @@ use crate::print::Streams;
 
 /// Maximum number of keys per transaction. Each key needs one comparison, servers allow 128 by default, and
 /// two are reserved for checking the source and destination prefixes.
-const BATCH_KEYS_MAX: usize = 126;
+pub(crate) const BATCH_KEYS_MAX: usize = 126;
 /// A batch is complete once its values total this many bytes.
-const BATCH_BYTES_MAX: usize = 512 << 10;
+pub(crate) const BATCH_BYTES_MAX: usize = 512 << 10;
 const RESUME_ADVICE: &str = "To finish, run it again with --overwrite.\n";
 
 /// Copies or moves keys.
@@ -158,7 +157,7 @@ impl CopyJob<'_> {
         &self,
         client: &Client,
         batches: &[&[KeyValue]],
-        unleased: &mut Vec<Bytes>,
+        unleased: &mut Vec<Vec<u8>>,
     ) -> Outcome {
         let is_single_batch = batches.len() == 1;
         for (number, batch) in batches.iter().enumerate() {
@@ -184,7 +183,8 @@ impl CopyJob<'_> {
             })?;
             for (pair, response) in batch.iter().zip(response.responses) {
                 if let (0, Some(Response::ResponsePut(put))) = (pair.lease, response.response) {
-                    unleased.extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key));
+                    unleased
+                        .extend(put.prev_kv.filter(|kv| kv.lease != 0).map(|kv| kv.key.to_vec()));
                 }
             }
             if !response.succeeded {

@@ -9,12 +9,13 @@ use bytes::Bytes;
 use kvd_client::pb::ResponseHeader;
 use kvd_client::{Client, Error, GetOptions, GetResponse, KeyValue, Span};
 
+use super::batches::detach;
 use crate::failure::Failure;
 
 const FIRST_PAGE_KEYS: i64 = 128;
 const PAGE_KEYS_MAX: i64 = 2_000;
 /// If a page below this size is slow, its size is not the reason.
-const SMALL_PAGE_BYTES: usize = 128 << 10;
+pub(super) const SMALL_PAGE_BYTES: usize = 128 << 10;
 
 pub(crate) struct KeyPager {
     client: Client,
@@ -108,7 +109,12 @@ impl KeyPager {
     ) -> kvd_client::Result<Vec<KeyValue>> {
         let mut pairs = Vec::new();
         while self.next.is_some() {
-            pairs.extend(self.read_page().await?.into_iter().filter(&is_wanted));
+            let page = self.read_page().await?;
+            if page.iter().all(&is_wanted) {
+                pairs.extend(page);
+            } else {
+                pairs.extend(page.into_iter().filter(&is_wanted).map(detach));
+            }
         }
         Ok(pairs)
     }

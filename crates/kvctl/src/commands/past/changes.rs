@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 use kvd_base::amounts::counted;
 use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
 use kvd_viewer::Viewer;
@@ -16,6 +16,7 @@ use super::hunks::diff_hunks;
 use super::replay::{read_matching_events, revision_of};
 use super::times::{EventTimes, describe_server_choice, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
+use crate::commands::keys::batches::KeyReader;
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::output::{
     bytes_to_json, excerpt, fits_in_excerpt, key_excerpt, notify, wants_json,
@@ -25,9 +26,6 @@ use crate::commands::{Session, parse_prefix_argument};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 use crate::revisions::Revisions;
-
-/// Number of keys whose values are read at the same time.
-const CONCURRENT_READS_MAX: usize = 32;
 
 /// The first key of a range and its end, as in a request.
 pub(super) type KeyRange = (Bytes, Bytes);
@@ -137,20 +135,25 @@ pub(crate) async fn changes_in_revisions(
     revisions: &Revisions,
     to: &mut Streams<'_>,
 ) -> Result<RevisionDiff, Failure> {
-    let mut all = BTreeMap::new();
+    let mut changes = Vec::new();
     for range in ranges {
-        let mut changes = BTreeMap::<Bytes, Change>::new();
-        for mut change in changes_in_range(client, backup, range, revisions, to).await? {
-            if let Some(earlier) = changes.remove(&change.key)
-                && is_same_state(&earlier.after, &change.before)
-            {
-                change.before = earlier.before;
+        let mut in_range = changes_in_range(client, backup, range, revisions, to).await?;
+        // The sort is stable, so the changes of a key stay in order.
+        in_range.sort_by(|a, b| a.key.cmp(&b.key));
+        in_range.dedup_by(|later, earlier| {
+            if later.key != earlier.key {
+                return false;
             }
-            changes.insert(change.key.clone(), change);
-        }
-        all.extend(changes);
+            if !is_same_state(&earlier.after, &later.before) {
+                earlier.before = later.before.take();
+            }
+            earlier.after = later.after.take();
+            true
+        });
+        changes.extend(in_range.into_iter().filter(Change::has_effect));
     }
-    let changes = all.into_values().filter(Change::has_effect).collect();
+    changes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    changes.dedup_by(|a, b| a.key == b.key);
     Ok(RevisionDiff { changes, from: revisions.first() - 1, to: revisions.last() })
 }
 
@@ -198,16 +201,20 @@ async fn replay_changes(
     let is_listed = |event: &Event| revisions.contains(revision_of(event));
     let events =
         read_matching_events(client, first, Span::Range(end.clone()), period, &is_listed).await?;
-    let reads = stream::iter(events).map(|event| async move {
+    let previous = |kv: &KeyValue| (kv.version != 1).then(|| (kv.key.clone(), kv.mod_revision - 1));
+    let mut reader =
+        KeyReader::new(client, events.iter().filter_map(|event| previous(event.kv.as_ref()?)));
+    let mut changes = Vec::with_capacity(events.len());
+    for event in events {
         let is_put = event.r#type() == EventType::Put;
-        let kv = event.kv.unwrap_or_default();
-        let before = match kv.version {
-            1 if is_put => None,
-            _ => Some(value_at(client, &kv.key, kv.mod_revision - 1).await?),
+        let Some(kv) = event.kv else { continue };
+        let before = match previous(&kv) {
+            Some((key, revision)) => Some(read_existing(&mut reader, &key, revision).await?),
+            None => None,
         };
-        Ok(Change { key: kv.key.clone(), before, after: is_put.then_some(kv) })
-    });
-    reads.buffered(CONCURRENT_READS_MAX).try_collect().await
+        changes.push(Change { key: kv.key.clone(), before, after: is_put.then_some(kv) });
+    }
+    Ok(changes)
 }
 
 /// Compares the keys in a range at two points of a backup, each a revision or a time.
@@ -250,10 +257,12 @@ async fn compare_mod_revisions(
         }
         let key = match &pair {
             (Some(before), Some(after)) if before.mod_revision == after.mod_revision => continue,
-            (Some(kv), _) | (None, Some(kv)) => kv.key.clone(),
+            // A slice would keep its whole page in memory.
+            (Some(kv), _) | (None, Some(kv)) => Bytes::copy_from_slice(&kv.key),
             (None, None) => continue,
         };
-        let (before, after) = pair;
+        let before = pair.0.map(|kv| KeyValue { key: key.clone(), ..kv });
+        let after = pair.1.map(|kv| KeyValue { key: key.clone(), ..kv });
         changes.push(Change { key, before, after });
     }
     Ok(RevisionDiff { changes, from: old.pages.revision, to: new.pages.revision })
@@ -286,45 +295,44 @@ impl RevisionDiff {
         &mut self,
         client: &Client,
     ) -> Result<Vec<Change>, Failure> {
-        let reads = stream::iter(std::mem::take(&mut self.changes)).map(|change| async move {
-            let current = client.get(&change.key, GetOptions::new()).await?.kvs.pop();
-            Ok::<_, Failure>((change, current))
-        });
-        let mut reads = reads.buffered(CONCURRENT_READS_MAX);
-        let mut superseded = Vec::new();
-        while let Some((change, after)) = reads.try_next().await? {
-            if is_same_state(&after, &change.after) {
-                self.changes.push(Change { after, ..change });
-            } else {
-                superseded.push(Change { after, ..change });
-            }
+        let mut reader =
+            KeyReader::new(client, self.changes.iter().map(|change| (change.key.clone(), 0)));
+        let mut are_overwritten = Vec::new();
+        for change in &mut self.changes {
+            let current = reader.next().await?;
+            are_overwritten.push(!is_same_state(&current, &change.after));
+            change.after = current;
         }
-        Ok(superseded)
+        let mut are_overwritten = are_overwritten.into_iter();
+        Ok(self.changes.extract_if(.., |_| are_overwritten.next() == Some(true)).collect())
     }
 
     /// Loads the values, and drops the keys whose value and lease are the same at both revisions.
     async fn load_values(mut self, client: &Client) -> Result<Self, Failure> {
-        let reads = stream::iter(self.changes).map(|mut change| async move {
-            if change.before.is_some() {
-                change.before = Some(value_at(client, &change.key, self.from).await?);
-            }
-            if change.after.is_some() {
-                change.after = Some(value_at(client, &change.key, self.to).await?);
-            }
-            Ok::<_, Failure>(change)
-        });
-        self.changes = reads.buffered(CONCURRENT_READS_MAX).try_collect().await?;
+        let pairs: Vec<_> = (self.changes.iter_mut())
+            .flat_map(|change| [(&mut change.before, self.from), (&mut change.after, self.to)])
+            .filter_map(|(kv, revision)| Some((kv.as_mut()?, revision)))
+            .collect();
+        let mut reader =
+            KeyReader::new(client, pairs.iter().map(|(kv, revision)| (kv.key.clone(), *revision)));
+        for (kv, revision) in pairs {
+            *kv = read_existing(&mut reader, &kv.key, revision).await?;
+        }
         self.changes.retain(Change::has_effect);
         Ok(self)
     }
 }
 
-/// Reads the value of a key at a revision.
-async fn value_at(client: &Client, key: &Bytes, revision: i64) -> Result<KeyValue, Failure> {
-    let response = client.get(key, GetOptions::new().revision(revision)).await?;
-    response.kvs.into_iter().next().ok_or_else(|| {
+/// Returns the next pair of `reader`, which is that of `key` at `revision`.
+async fn read_existing(
+    reader: &mut KeyReader<'_>,
+    key: &Bytes,
+    revision: i64,
+) -> Result<KeyValue, Failure> {
+    let kv = reader.next().await?.ok_or_else(|| {
         Failure::error(format!("{} does not exist at revision {revision}", excerpt(key)))
-    })
+    })?;
+    Ok(KeyValue { key: key.clone(), ..kv })
 }
 
 pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_>) -> Outcome {
@@ -408,8 +416,9 @@ fn count_changes_of_kind(changes: &[Change], kind: &str) -> u64 {
 /// Colours `text` green if `sign` is `+`, and red if it is `-`. Does nothing unless standard output is a
 /// terminal and `NO_COLOR` is unset.
 fn colour_diff_text(sign: char, text: &str) -> String {
-    let has_colour = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    match (has_colour, sign) {
+    static HAS_COLOUR: LazyLock<bool> =
+        LazyLock::new(|| std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none());
+    match (*HAS_COLOUR, sign) {
         (true, '+') => format!("\x1b[32m{text}\x1b[0m"),
         (true, '-') => format!("\x1b[31m{text}\x1b[0m"),
         _ => text.to_owned(),

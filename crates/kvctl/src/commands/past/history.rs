@@ -23,11 +23,11 @@ use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 
 /// A change to a key, with the key-value pair that the change replaced.
-struct PastEvent {
+struct PastEvent<'e> {
     /// The time of the change, if the server or backup recorded it.
     time: Option<String>,
-    event: Event,
-    before: Option<KeyValue>,
+    event: &'e Event,
+    before: Option<&'e KeyValue>,
 }
 
 pub(crate) async fn history(
@@ -76,11 +76,11 @@ pub(crate) async fn history(
     // The latest value of each key, as the events are replayed.
     let mut values = HashMap::new();
     let mut changes = Vec::with_capacity(events.len());
-    for event in events {
-        let kv = event.kv.clone().unwrap_or_default();
+    for event in &events {
+        let Some(kv) = &event.kv else { continue };
         let time = times.formatted_time_of(kv.mod_revision);
         let before = match event.r#type() {
-            EventType::Put => values.insert(kv.key.clone(), kv),
+            EventType::Put => values.insert(&kv.key, kv),
             EventType::Delete => values.remove(&kv.key),
         };
         changes.push(PastEvent { time, event, before });
@@ -225,7 +225,7 @@ async fn fetch_events(
 }
 
 fn print_event(
-    change: &PastEvent,
+    change: &PastEvent<'_>,
     is_folder: bool,
     diff: bool,
     viewer: &Viewer,
@@ -256,7 +256,7 @@ fn print_event(
     }
 }
 
-fn to_json(PastEvent { time, event, .. }: &PastEvent, is_folder: bool) -> serde_json::Value {
+fn to_json(PastEvent { time, event, .. }: &PastEvent<'_>, is_folder: bool) -> serde_json::Value {
     let kv = event.kv.clone().unwrap_or_default();
     let mut line = match event.r#type() {
         EventType::Delete => json!({ "revision": kv.mod_revision, "time": time, "deleted": true }),

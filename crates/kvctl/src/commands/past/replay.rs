@@ -7,9 +7,10 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use bytes::Bytes;
 use kvd_client::{Client, Code, Error, Event, GetOptions, Span, Watch, WatchOptions, WatchStream};
 use tokio::time::{Instant, timeout};
+
+use crate::commands::keys::batches;
 
 /// Interval at which the progress request is repeated, because a server ignores it until the watch has caught
 /// up.
@@ -112,13 +113,8 @@ async fn read_until_last_batch(
     }
 }
 
-/// Copies the key and the value, which are slices that would keep their whole message in memory.
-fn detach(mut event: Event) -> Event {
-    if let Some(kv) = &mut event.kv {
-        kv.key = Bytes::copy_from_slice(&kv.key);
-        kv.value = Bytes::copy_from_slice(&kv.value);
-    }
-    event
+fn detach(event: Event) -> Event {
+    Event { kv: event.kv.map(batches::detach), ..event }
 }
 
 pub(super) fn revision_of(event: &Event) -> i64 {

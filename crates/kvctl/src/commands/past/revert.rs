@@ -4,6 +4,7 @@
 //! Each key is written only if no other client has changed it since the revert was planned.
 
 mod moves;
+mod overwrites;
 mod request;
 mod rewind;
 mod skips;
@@ -37,7 +38,9 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         Some(revisions) => undo::propose(&request, revisions, to).await?,
         None => rewind::propose(&request, to).await?,
     };
-    let Some(Proposal { plan, action, remarks, guards }) = proposal else { return Ok(()) };
+    let Some(Proposal { plan, action, remarks, guards, named_copies }) = proposal else {
+        return Ok(());
+    };
     let style = PlanStyle {
         action: &action,
         creation: "restore",
@@ -54,7 +57,7 @@ pub(crate) async fn revert(globals: &Globals, args: &RevertArgs, to: &mut Stream
         return Err(Failure::error("nothing was written; add --yes to confirm"));
     }
     let conflict_code = if args.strict { failure::CONDITION_FAILED } else { failure::ERROR };
-    let writing = write::undo_changes(client, &mut changes, &guards, conflict_code);
+    let writing = write::undo_changes(client, &mut changes, &guards, &named_copies, conflict_code);
     progress::with_spinner("writing the keys", writing).await?;
     Ok(writeln!(to.out, "reverted {keys}")?)
 }

@@ -8,8 +8,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use kvd_base::amounts::counted;
-use kvd_client::pb::response_op::Response;
-use kvd_client::{Client, GetOptions, GetResponse, KeyValue, Op, Txn, WireError};
+use kvd_client::{Client, KeyValue};
 use prost::Message as _;
 use serde_json::json;
 
@@ -17,25 +16,24 @@ use super::directory::is_hidden;
 use super::input_limits::InputLimits;
 use super::source::Source;
 use super::txn_limits::{
-    DEFAULT_REQUEST_BYTES_MAX, check_key_count, exceeds_limits, import_advice, is_too_large,
-    size_advice,
+    DEFAULT_REQUEST_BYTES_MAX, check_key_count, import_advice, is_too_large, size_advice,
 };
 use super::undo_scope::{common_prefix, undo_scope};
 use crate::args::{ApplyArgs, Globals, KubernetesViewArgs};
 use crate::commands::Session;
+use crate::commands::keys::batches::KeyReader;
 use crate::commands::keys::format::new_syntax_error;
 use crate::commands::keys::pages::KeyPager;
 use crate::commands::outage::notify;
 use crate::commands::output::{confirm, key_excerpt, wants_json};
 use crate::commands::past::changes::Change;
 use crate::commands::past::plan::{Plan, PlanStyle, guarded_txn, revert_command};
+use crate::commands::past::times::current_revision;
 use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
 /// The maximum number of keys listed per verb. A plan within the default limits is shown in full.
 const LISTED_KEYS_MAX: usize = 128;
-/// The number of keys that are read in one transaction, unless the server refuses that many.
-const KEYS_PER_READ: usize = 128;
 /// The syntax of a larger value is not checked, because parsing takes many times its size in memory.
 const CHECKED_BYTES_MAX: usize = 2 << 20;
 
@@ -122,46 +120,30 @@ async fn read_current_pairs(
     client: &Client,
     source: &Source,
     args: &ApplyArgs,
-) -> kvd_client::Result<Vec<KeyValue>> {
+) -> Result<Vec<KeyValue>, Failure> {
     if !args.prune {
-        return read_keys(client, &Vec::from_iter(source.values.keys())).await;
+        return read_keys(client, source).await;
     }
     let prefix = args.prefix();
-    KeyPager::new(client, &prefix, 0)
+    let pairs = KeyPager::new(client, &prefix, 0)
         .collect(|kv| {
             let is_visible = kv.key.strip_prefix(&prefix[..]).is_some_and(|name| !is_hidden(name));
             let may_prune = is_visible && !source.leased_keys.contains(&kv.key);
             may_prune || source.values.contains_key(&kv.key)
         })
-        .await
+        .await?;
+    Ok(pairs)
 }
 
-/// Reads `keys` at one revision. The keys between them may be large, or belong to another tenant.
-async fn read_keys(client: &Client, mut keys: &[&Bytes]) -> kvd_client::Result<Vec<KeyValue>> {
+/// Reads the source's keys at one revision.
+async fn read_keys(client: &Client, source: &Source) -> Result<Vec<KeyValue>, Failure> {
+    let keys = source.values.keys();
+    let Some(first) = keys.clone().next() else { return Ok(Vec::new()) };
+    let revision = current_revision(client, first).await?;
+    let mut reader = KeyReader::new(client, keys.clone().map(|key| (key.clone(), revision)));
     let mut pairs = Vec::new();
-    let mut revision = None;
-    let mut count = KEYS_PER_READ;
-    while !keys.is_empty() {
-        count = count.min(keys.len());
-        let options = GetOptions::new().revision(revision.unwrap_or_default());
-        let reads = keys[..count].iter().map(|key| Op::get(key, options.clone()));
-        let response = match client.txn(Txn::new().and_then(reads)).await {
-            Err(error)
-                if count > 1
-                    && (exceeds_limits(&error) || error.wire() == Some(WireError::NoMemory)) =>
-            {
-                count /= 2;
-                continue;
-            }
-            response => response?,
-        };
-        revision.get_or_insert(response.header.unwrap_or_default().revision);
-        for operation in response.responses {
-            if let Some(Response::ResponseRange(range)) = operation.response {
-                pairs.extend(GetResponse::try_from(range)?.kvs);
-            }
-        }
-        keys = &keys[count..];
+    for _ in keys {
+        pairs.extend(reader.next().await?);
     }
     Ok(pairs)
 }

@@ -26,7 +26,7 @@ pub(super) fn between(
     source_changes: &[Change],
 ) -> Vec<Move> {
     let mut candidates = find_candidates(changes);
-    candidates.sources.extend(source_changes.iter().filter_map(deleted_pair));
+    candidates.sources.extend(source_changes.iter().filter_map(deleted_pair).cloned());
     take_matches(&mut candidates, |key| {
         folders
             .iter()
@@ -38,28 +38,33 @@ pub(super) fn between(
 }
 
 /// Finds the moves between unknown folders by the last segment of their keys, and then the renamed keys.
-pub(super) fn anywhere(changes: &[Change]) -> Vec<Move> {
+/// `coincidences` are known not to be copies.
+pub(super) fn anywhere(changes: &[Change], coincidences: &HashSet<Bytes>) -> Vec<Move> {
     let mut candidates = find_candidates(changes);
-    let mut moves = take_matches(&mut candidates, |key| {
-        key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)
-    });
+    candidates.copies.retain(|kv| !coincidences.contains(&kv.key));
+    let mut moves = take_matches(&mut candidates, folder_len);
     moves.extend(take_matches(&mut candidates, <[u8]>::len));
     moves
 }
 
+/// Returns the length of a key without its last segment.
+pub(super) fn folder_len(key: &[u8]) -> usize {
+    key.iter().rposition(|byte| *byte == b'/').map_or(0, |slash| slash + 1)
+}
+
 fn find_candidates(changes: &[Change]) -> Move {
     Move {
-        sources: changes.iter().filter_map(deleted_pair).collect(),
+        sources: changes.iter().filter_map(deleted_pair).cloned().collect(),
         copies: changes.iter().filter_map(|change| change.after.clone()).collect(),
     }
 }
 
 /// Returns the old pair if its key was deleted, even if the key was then created again.
-fn deleted_pair(change: &Change) -> Option<KeyValue> {
+pub(super) fn deleted_pair(change: &Change) -> Option<&KeyValue> {
     let old = change.before.as_ref()?;
     let is_deleted =
         change.after.as_ref().is_none_or(|kv| kv.create_revision != old.create_revision);
-    is_deleted.then(|| old.clone())
+    is_deleted.then_some(old)
 }
 
 /// Removes and returns the sources and copies that differ only in the first `folder_len` bytes of their keys.
@@ -129,7 +134,10 @@ pub(super) fn find_last_copies(
 
 /// Removes and returns the key that shares the longest suffix with `source`. `copies` is indexed by reversed
 /// keys, so that key is next to the reversed source.
-fn take_closest<'k>(copies: &mut BTreeMap<Vec<u8>, &'k Bytes>, source: &[u8]) -> Option<&'k Bytes> {
+pub(super) fn take_closest<'k>(
+    copies: &mut BTreeMap<Vec<u8>, &'k Bytes>,
+    source: &[u8],
+) -> Option<&'k Bytes> {
     let source = reversed(source);
     let previous = copies.range(..source.clone()).next_back();
     let next = copies.range(source.clone()..).next();
@@ -141,6 +149,6 @@ fn take_closest<'k>(copies: &mut BTreeMap<Vec<u8>, &'k Bytes>, source: &[u8]) ->
     copies.remove(&closest)
 }
 
-fn reversed(key: &[u8]) -> Vec<u8> {
+pub(super) fn reversed(key: &[u8]) -> Vec<u8> {
     key.iter().rev().copied().collect()
 }

@@ -1,5 +1,7 @@
 //! What `revert --to` and `revert --undo` are asked to do, and what they propose in return.
 
+use std::collections::HashSet;
+
 use bytes::Bytes;
 use kvd_base::escape::shell_word;
 use kvd_client::{Client, Span};
@@ -28,6 +30,8 @@ pub(super) struct Proposal {
     pub(super) remarks: String,
     /// Keys that are already restored, and that must stay so until the plan is written.
     pub(super) guards: Vec<Change>,
+    /// The copies of a move between two folders that the user has named.
+    pub(super) named_copies: HashSet<Bytes>,
 }
 
 impl Request<'_> {

@@ -1,7 +1,9 @@
 //! Plans `revert --to`, which returns a range of keys to an earlier revision.
 
+use std::collections::HashSet;
+
 use super::request::{Proposal, Request};
-use super::{moves, skips};
+use super::{moves, overwrites, skips};
 use crate::commands::past::changes::{
     RevisionDiff, changes_since_backup, compare_in_backup, compare_revisions,
 };
@@ -39,7 +41,12 @@ pub(super) async fn propose(
         write!(to.err, "{remarks}")?;
         return Ok(None);
     }
-    let moves = moves::anywhere(&difference.changes);
+    // Without `--until`, only a lease can keep a source from being restored.
+    let coincidences = match args.until {
+        Some(_) => overwrites::find_coincidences(request, &difference, to).await,
+        None => HashSet::new(),
+    };
+    let moves = moves::anywhere(&difference.changes, &coincidences);
     let mut undone = Vec::new();
     if args.until.is_some() {
         let superseded;
@@ -48,7 +55,7 @@ pub(super) async fn propose(
     }
     let plan = skips::make_plan(request, difference.changes, &undone, &moves, &[]).await?;
     let action = format!("Reverting to revision {from}");
-    Ok(Some(Proposal { plan, action, remarks, guards: Vec::new() }))
+    Ok(Some(Proposal { plan, action, remarks, guards: Vec::new(), named_copies: HashSet::new() }))
 }
 
 async fn read_difference(

@@ -1,7 +1,7 @@
 //! Plans `revert --undo`, which takes back the listed revisions and keeps all others.
 
 use super::request::{Proposal, Request};
-use super::{moves, skips};
+use super::{moves, overwrites, skips};
 use crate::commands::output::key_excerpt;
 use crate::commands::past::changes::{
     Change, RevisionDiff, changes_in_revisions, changes_since_backup, compare_revisions,
@@ -43,8 +43,12 @@ pub(super) async fn propose(
         return Ok(None);
     }
     let named_moves = find_named_moves(request, &difference, to).await?;
-    let moves =
-        if named_moves.is_empty() { &moves::anywhere(&difference.changes) } else { &named_moves };
+    let moves = if named_moves.is_empty() {
+        let coincidences = overwrites::find_coincidences(request, &difference, to).await;
+        &moves::anywhere(&difference.changes, &coincidences)
+    } else {
+        &named_moves
+    };
     let (superseded, undone) = skips::take_later_changes(client, &mut difference, to).await?;
     let plan = skips::make_plan(request, difference.changes, &undone, moves, &named_moves).await?;
     if args.strict && (!superseded.is_empty() || plan.skips_keys()) {
@@ -57,6 +61,7 @@ pub(super) async fn propose(
         action: format!("Undoing {}", revisions.describe()),
         remarks,
         guards,
+        named_copies: named_moves.into_iter().flat_map(|it| it.copies).map(|kv| kv.key).collect(),
     }))
 }
 

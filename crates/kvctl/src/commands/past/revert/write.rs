@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 
+use bytes::Bytes;
 use kvd_api::error::ErrorKind;
-use kvd_client::Client;
+use kvd_client::{Client, Error, WireError};
 
+use super::moves::{reversed, take_closest};
 use crate::commands::past::changes::Change;
 use crate::commands::past::plan::{guarded_txn, value_of};
 use crate::commands::transfer::txn_limits::{DEFAULT_REQUEST_BYTES_MAX, exceeds_limits};
@@ -30,8 +32,9 @@ pub(super) fn order_by_safety(changes: &mut [Change]) {
 }
 
 /// Moves each delayed deletion up behind a restore of its value, so that a quota needs no room for both keys.
-/// Keys that share a value are paired in the order of their names, which `mv` preserves.
-fn pair_copies_with_sources(changes: &mut [Change]) {
+/// Keys that share a value are paired in the order of their names, which `mv` preserves. If there are more
+/// such deletions than restores, the surplus comes first.
+fn pair_copies_with_sources(changes: &mut [Change], named_copies: &HashSet<Bytes>) {
     let mut sources = HashMap::<_, Vec<usize>>::new();
     let mut copies = HashMap::<_, Vec<_>>::new();
     for (position, change) in changes.iter().enumerate() {
@@ -41,18 +44,26 @@ fn pair_copies_with_sources(changes: &mut [Change]) {
             (None, None) => {}
         }
     }
-    let mut places = HashMap::new();
+    // `None` is the first place.
+    let mut places: HashMap<_, _> =
+        changes.iter().map(|change| change.key.clone()).zip((0..).map(Some)).collect();
     for (value, positions) in sources {
         // With too few copies, the last source could lose its copy and then find no room.
         if let Some(keys) = copies.get_mut(value).filter(|keys| keys.len() >= positions.len()) {
+            let mut surplus = keys.iter().map(|key| (reversed(key), *key)).collect();
+            for position in &positions {
+                take_closest(&mut surplus, &changes[*position].key);
+            }
+            let surplus = surplus.into_values().filter(|key| !named_copies.contains(*key));
+            places.extend(surplus.map(|key| (key.clone(), None)));
+            keys.retain(|key| places[*key].is_some());
             keys.sort();
-            places.extend(keys.iter().map(|key| (*key).clone()).zip(positions));
+            places
+                .extend(keys.iter().map(|key| (*key).clone()).zip(positions.into_iter().map(Some)));
         }
     }
-    let own_places: HashMap<_, _> =
-        changes.iter().map(|change| change.key.clone()).zip(0..).collect();
     // The sort is stable, so a copy stays behind its source.
-    changes.sort_by_cached_key(|change| places.get(&change.key).or(own_places.get(&change.key)));
+    changes.sort_by_cached_key(|change| places[&change.key]);
 }
 
 /// Undoes all changes, in one transaction if the server accepts it, so that watchers see no half of an undone
@@ -62,6 +73,7 @@ pub(super) async fn undo_changes(
     client: &Client,
     changes: &mut [Change],
     undone: &[Change],
+    named_copies: &HashSet<Bytes>,
     conflict_code: u8,
 ) -> Outcome {
     let mut is_whole = changes.iter().map(size_in_txn).sum::<usize>() <= DEFAULT_REQUEST_BYTES_MAX;
@@ -88,11 +100,11 @@ pub(super) async fn undo_changes(
                 keys_max = part.len().div_ceil(2);
                 continue;
             }
-            Err(error) if !is_whole && !is_paired && error_kind(&error) == ErrorKind::QuotaFull => {
+            Err(error) if !is_whole && !is_paired && lacks_room(&error) => {
                 is_paired = true;
                 // Where two sources were too large, a source and a deletion may fit.
                 keys_max = TXN_KEYS_MAX;
-                pair_copies_with_sources(&mut changes[written..]);
+                pair_copies_with_sources(&mut changes[written..], named_copies);
                 continue;
             }
             Err(error) => {
@@ -111,6 +123,10 @@ pub(super) async fn undo_changes(
         written += part.len();
     }
     Ok(())
+}
+
+fn lacks_room(error: &Error) -> bool {
+    matches!(error_kind(error), ErrorKind::QuotaFull | ErrorKind::Wire(WireError::NoSpace))
 }
 
 /// Returns the changes for the next transaction of a split revert. `changes` must not be empty.
