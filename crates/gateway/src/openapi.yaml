@@ -444,6 +444,7 @@ paths:
                 properties:
                   revision: *integer
                   next: *bytes
+                  v2_bytes: *integer
                   folders:
                     type: array
                     items:

@@ -84,6 +84,9 @@ fn write_json(reply: Bytes) -> Result<Bytes> {
     if let Some(next) = page.next {
         body["next"] = json!(STANDARD.encode(next));
     }
+    if page.v2_bytes > 0 {
+        body["v2_bytes"] = json!(page.v2_bytes);
+    }
     Ok(attach_guard(format!("{body}\n"), reply))
 }
 

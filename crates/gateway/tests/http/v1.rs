@@ -66,6 +66,7 @@ fn folders() -> Folders {
         }],
         revision: 9,
         next: Some("b".into()),
+        v2_bytes: 0,
     }
 }
 

@@ -58,7 +58,7 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
             None => count_keys_locally(&client, &scope).await,
         }
     };
-    let Folders { mut folders, revision, .. } =
+    let Folders { mut folders, revision, v2_bytes, .. } =
         progress::with_spinner("counting", counting).await?;
     match &args.by[..] {
         "keys" => folders.sort_by_key(|folder| Reverse(folder.keys)),
@@ -74,6 +74,13 @@ pub(crate) async fn tree(globals: &Globals, args: &TreeArgs, to: &mut Streams<'_
         write_text(&folders, &quotas, with_sizes, to)?
     }
     print_overlapping_quotas(&prefix, &folders, &quotas, to)?;
+    if v2_bytes > 0 {
+        let line = format!(
+            "Not listed: {} of v2 API keys and their history. `KVCTL_API=2 kvctl ls --recursive` lists the keys.",
+            size(v2_bytes)
+        );
+        notify(to, &line)?;
+    }
     let sum = |part: fn(&Folder) -> u64| folders.iter().map(part).sum::<u64>();
     let keys = counted(sum(|folder| folder.keys), "key");
     let bytes = if with_sizes {
@@ -116,6 +123,8 @@ struct FoldersResponse {
     revision: i64,
     folders: Vec<FolderEntry>,
     next: Option<String>,
+    #[serde(default)]
+    v2_bytes: u64,
 }
 
 /// The key count and sizes of one folder, as the server reports them. `name` is base64-encoded.
@@ -162,6 +171,7 @@ async fn count_keys_on_server(
             });
         }
         counted.revision = page.revision;
+        counted.v2_bytes += page.v2_bytes;
         from = page
             .next
             .map(|next| STANDARD.decode(next))
@@ -208,7 +218,7 @@ async fn count_keys_locally(
             }
         }
     }
-    Ok(Folders { folders, revision: pages.revision, next: None })
+    Ok(Folders { folders, revision: pages.revision, ..Folders::default() })
 }
 
 fn write_json(

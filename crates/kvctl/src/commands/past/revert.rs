@@ -9,6 +9,7 @@ mod request;
 mod rewind;
 mod skips;
 mod undo;
+mod v2_writes;
 mod write;
 
 use kvd_base::amounts::counted;

@@ -14,6 +14,7 @@ use kvd_api::wire::RangeResponse;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{read_off_thread, run_long_read};
 use kvd_mvcc::{Pin, RangeOptions};
+use kvd_state::apply::v2;
 use kvd_state::auth::PermittedRead;
 use prost::Message;
 
@@ -28,6 +29,8 @@ const FOLDERS_MAX: u32 = 10_000;
 
 pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Payload<Folders>> {
     let (range, reading) = begin_read(&call, &request.prefix, &request.from).await?;
+    let counts_v2 =
+        range.key == "\0" && range.range_end == v2::PREFIX && request.containing.is_empty();
     let query = FolderQuery {
         key: range.key,
         range_end: range.range_end,
@@ -37,9 +40,21 @@ pub(crate) async fn count(call: Call, request: CountFoldersRequest) -> Result<Pa
         containing: request.containing,
         folders_max: request.limit.unwrap_or(FOLDERS_MAX).clamp(1, FOLDERS_MAX) as usize,
     };
-    let folders =
-        read_off_thread(&call.member.store, call.client(), move |store| Ok(store.folders(&query)?))
-            .await?;
+    let folders = read_off_thread(&call.member.store, call.client(), move |store| {
+        let mut folders = store.folders(&query)?;
+        if counts_v2 {
+            // The prefix ends in its only slash, so all its keys are in one folder.
+            let hidden = store.folders(&FolderQuery {
+                key: Bytes::from_static(v2::PREFIX),
+                range_end: prefix_end(v2::PREFIX),
+                depth: 1,
+                ..query.clone()
+            })?;
+            folders.v2_bytes = hidden.folders.iter().map(|folder| folder.history_bytes).sum();
+        }
+        Ok(folders)
+    })
+    .await?;
     reading.finish(&call.member.auth)?;
     let length = folders.encoded_len() as u64;
     let answer = reads::keep(&call, folders)?;

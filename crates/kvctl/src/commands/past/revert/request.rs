@@ -48,6 +48,10 @@ impl Request<'_> {
         }
     }
 
+    pub(super) fn is_whole_store(&self) -> bool {
+        self.args.range_end.is_none() && self.prefixes.iter().any(Vec::is_empty)
+    }
+
     /// Returns a line if `prefix` has no `changes`, which may be a typing error. `ending` completes the
     /// sentence that begins with "Nothing".
     pub(super) fn describe_if_unchanged(

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use super::request::{Proposal, Request};
-use super::{moves, overwrites, skips};
+use super::{moves, overwrites, skips, v2_writes};
 use crate::commands::past::changes::{
     RevisionDiff, changes_since_backup, compare_in_backup, compare_revisions,
 };
@@ -11,6 +11,7 @@ use crate::commands::past::later_writes;
 use crate::commands::past::times::{HistoryPoint, describe_server_choice, resolve_past_revision};
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
+use crate::revisions::Revisions;
 
 /// Returns `None` if nothing has changed.
 pub(super) async fn propose(
@@ -21,6 +22,13 @@ pub(super) async fn propose(
     let prefix = &request.prefixes[0];
     let mut difference = read_difference(request, to).await?;
     let from = difference.from;
+    if difference.changes.is_empty()
+        && request.is_whole_store()
+        && from < difference.to
+        && let Some(period) = Revisions::new(vec![from + 1..=difference.to])
+    {
+        v2_writes::refuse(request, &period, &[]).await?;
+    }
     let mut lines = Vec::new();
     lines.extend(HistoryPoint::from_argument(&args.to)?.explain_time_argument(&args.to, from));
     lines.extend(match backup {

@@ -1,7 +1,7 @@
 //! Plans `revert --undo`, which takes back the listed revisions and keeps all others.
 
 use super::request::{Proposal, Request};
-use super::{moves, overwrites, skips};
+use super::{moves, overwrites, skips, v2_writes};
 use crate::commands::output::key_excerpt;
 use crate::commands::past::changes::{
     Change, RevisionDiff, changes_in_revisions, changes_since_backup, compare_revisions,
@@ -21,6 +21,7 @@ pub(super) async fn propose(
 ) -> Result<Option<Proposal>, Failure> {
     let Request { client, backup, args, .. } = *request;
     let mut difference = read_difference(request, revisions, to).await?;
+    v2_writes::refuse(request, revisions, &difference.changes).await?;
     if args.only_deleted {
         difference.changes.retain(|change| change.after.is_none());
     }
