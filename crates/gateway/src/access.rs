@@ -1,9 +1,12 @@
 //! Checks each HTTP request before any endpoint: host name, CORS, and certificates with a common
 //! name.
 //!
+//! Differs from etcd, which by default serves the pages of every site.
+//!
 //! Source: etcd `embed/serve.go`, `accessController`; `pkg/httputil`.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -13,9 +16,10 @@ use axum::response::Response;
 use http::{HeaderValue, Method, header};
 use kvd_api::call::PeerInfo;
 
+use crate::error;
 use crate::member::Member;
 use crate::paths::KV_PATH;
-use crate::{error, rest};
+use crate::rest::browser;
 
 /// The headers that can carry a token.
 const TOKEN_HEADERS: [&str; 4] = [
@@ -28,10 +32,13 @@ const TOKEN_HEADERS: [&str; 4] = [
 /// The settings against which each HTTP request is checked.
 pub(crate) struct Access {
     pub(crate) member: Arc<dyn Member>,
-    /// Origins that web pages may call from. An empty set or `*` allows all.
+    /// Origins that web pages may call from. `*` allows all.
     pub(crate) cors: BTreeSet<String>,
-    /// Host names that clients may use over plain HTTP. An empty set or `*` allows all.
+    /// Host names that clients may use over plain HTTP. `*` allows all. An empty set allows all but
+    /// those that suggest DNS rebinding.
     pub(crate) hosts: BTreeSet<String>,
+    pub(crate) advertised_hosts: BTreeSet<String>,
+    pub(crate) ports: BTreeSet<u16>,
     /// True if the common name in a client certificate is used as the user name.
     pub(crate) client_cert_auth: bool,
     pub(crate) gateway_enabled: bool,
@@ -40,17 +47,44 @@ pub(crate) struct Access {
 impl Access {
     fn allows_host(&self, request: &Request, host: &str) -> bool {
         request.extensions().get::<PeerInfo>().is_some_and(|peer| peer.tls)
-            || allows(&self.hosts, host)
+            || self.hosts.is_empty()
+            || self.hosts.contains("*")
+            || self.hosts.contains(host)
+    }
+
+    /// Returns true if a browser has reached a plain loopback socket under an unknown name, as the page of
+    /// a site does whose name now resolves to this machine. Another port in `Host` indicates a proxy.
+    fn suggests_rebinding(&self, request: &Request, host: &str) -> bool {
+        let headers = request.headers();
+        let is_plain_loopback = request.extensions().get::<PeerInfo>().is_some_and(|peer| {
+            !peer.tls && peer.address.is_some_and(|address| address.ip().is_loopback())
+        });
+        if !self.hosts.is_empty()
+            || !is_plain_loopback
+            || !browser::is_from_browser(request)
+            || headers.contains_key(browser::FETCH_SITE)
+        {
+            return false;
+        }
+        let name = host.trim_matches(['[', ']']).to_ascii_lowercase();
+        let is_known_name = name.parse::<IpAddr>().is_ok()
+            || name.rsplit('.').next() == Some("localhost")
+            || self.advertised_hosts.contains(&name);
+        let is_allowed_page = headers.get(header::ORIGIN).is_some_and(|origin| {
+            !browser::is_same_host(request, origin) && self.allowed_origin(request).is_some()
+        });
+        let port = authority(request).rsplit_once(':').map_or(Ok(80), |(_, port)| port.parse());
+        !is_known_name && !is_allowed_page && port.is_ok_and(|port| self.ports.contains(&port))
     }
 
     /// Returns the value of `Access-Control-Allow-Origin` if the caller's page may read the response.
     fn allowed_origin(&self, request: &Request) -> Option<HeaderValue> {
-        if allows(&self.cors, "*") {
+        if self.cors.contains("*") {
             return Some(HeaderValue::from_static("*"));
         }
         let origin = request.headers().get(header::ORIGIN)?;
-        let is_listed = allows(&self.cors, origin.to_str().ok()?)
-            || rest::browser::is_listed(origin, &self.cors);
+        let is_listed =
+            self.cors.contains(origin.to_str().ok()?) || browser::is_listed(origin, &self.cors);
         is_listed.then(|| origin.clone())
     }
 
@@ -82,12 +116,8 @@ impl Access {
     }
 }
 
-fn allows(list: &BTreeSet<String>, name: &str) -> bool {
-    list.is_empty() || list.contains("*") || list.contains(name)
-}
-
-/// Rejects a request that fails the host or certificate checks, answers CORS preflights, and passes the rest
-/// to `next`.
+/// Rejects a request that fails the host, origin or certificate checks, answers CORS preflights, and passes
+/// the rest to `next`.
 pub(crate) async fn middleware(
     State(access): State<Arc<Access>>,
     request: Request,
@@ -97,6 +127,14 @@ pub(crate) async fn middleware(
     if !access.allows_host(&request, &host) {
         tracing::warn!(host, "refused an HTTP request because its Host is not in --host-whitelist");
         return error::misdirected(&host_rejection_message(&host));
+    }
+    if access.suggests_rebinding(&request, &host) {
+        tracing::warn!(host, "refused a browser's request because its Host suggests DNS rebinding");
+        return error::misdirected(&format!(
+            "kvd refuses browsers under the unknown name {host:?}, to prevent DNS rebinding: use localhost \
+             or an IP address, or add the name to --advertise-client-urls. Alternatively, list all names \
+             and addresses that clients use in --host-whitelist"
+        ));
     }
     if access.is_certificate_only_v3_login(&request) {
         return error::bad_request(
@@ -108,12 +146,13 @@ pub(crate) async fn middleware(
         // `/v1/kv` applies its own, stricter CORS rules.
         return next.run(request).await;
     }
-    if access.trusts_certificate(&request)
-        && let Some(refusal) = rest::browser::reject_cross_site(&request, &access.cors)
+    let origin = access.allowed_origin(&request);
+    let is_admitted = origin.is_some() || browser::is_left_to_cors(&request);
+    if (!is_admitted || access.trusts_certificate(&request))
+        && let Some(refusal) = browser::reject_cross_site(&request, &access.cors)
     {
         return refusal;
     }
-    let origin = access.allowed_origin(&request);
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
     } else {
@@ -134,10 +173,15 @@ pub(crate) async fn middleware(
     response
 }
 
+/// Returns the host and port that the client used.
+fn authority(request: &Request) -> &str {
+    let host_header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
+    host_header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("")
+}
+
 /// Returns the host name that the client used, without port and brackets.
 fn host_name(request: &Request) -> String {
-    let host_header = request.headers().get(header::HOST).and_then(|host| host.to_str().ok());
-    let host = host_header.or_else(|| request.uri().authority().map(|a| a.as_str())).unwrap_or("");
+    let host = authority(request);
     match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => {
             match name.strip_prefix('[').and_then(|name| name.strip_suffix(']')) {

@@ -125,10 +125,15 @@ async fn local_status(State(peer): State<Arc<dyn AutopilotPeer>>, method: Method
 async fn join(
     State(peer): State<Arc<dyn AutopilotPeer>>,
     method: Method,
+    headers: http::HeaderMap,
     request: Bytes,
 ) -> Response {
     if method != Method::POST {
         return error::text_response(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed");
+    }
+    // Browsers send this header with every POST, and members never do.
+    if headers.contains_key(header::ORIGIN) {
+        return error::text_response(StatusCode::FORBIDDEN, "a web page cannot add a member");
     }
     if request.len() > JOIN_BYTES_MAX {
         return error::text_response(StatusCode::PAYLOAD_TOO_LARGE, "the request is too large");

@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! POST /v3/kv/range {"key":"Zm9v"}
-//!   access   checks the Host, adds CORS headers, answers OPTIONS
+//!   access   checks Host and Origin, adds CORS headers, answers OPTIONS
 //!   v3       finds the RPC (routes), checks the size of the body
 //!   json     JSON -> protobuf, by the descriptors of the protos
 //!   call     calls the member's own RPC in process, with the encoded message

@@ -23,10 +23,15 @@ use crate::{audit, autopilot, early_refusal, error, openapi, peer, rest, v1};
 /// Settings of the client port.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Origins that web pages may call from (`--cors`). An empty set or `*` allows all.
+    /// Origins that web pages may call from (`--cors`). `*` allows all.
     pub cors: BTreeSet<String>,
-    /// Host names that clients may use without TLS (`--host-whitelist`). An empty set or `*` allows all.
+    /// Host names that clients may use without TLS (`--host-whitelist`). `*` allows all. An empty set
+    /// allows all but those that suggest DNS rebinding.
     pub host_whitelist: BTreeSet<String>,
+    /// The hosts in `--advertise-client-urls`, in lower case.
+    pub advertised_hosts: BTreeSet<String>,
+    /// The TCP ports on which the router is served.
+    pub ports: BTreeSet<u16>,
     /// Enables `/v3/*` and `/v1/kv` (`--enable-grpc-gateway`).
     pub gateway_enabled: bool,
     /// The maximum size of a request (`--max-request-bytes`). The protobuf message may be 512 KiB larger, for
@@ -46,6 +51,8 @@ impl Default for Options {
         Options {
             cors: BTreeSet::new(),
             host_whitelist: BTreeSet::new(),
+            advertised_hosts: BTreeSet::new(),
+            ports: BTreeSet::new(),
             gateway_enabled: true,
             max_request_bytes: 3 * 512 * 1024,
             client_cert_auth: false,
@@ -97,6 +104,8 @@ pub fn client_router(
         member: member.clone(),
         cors: options.cors,
         hosts: options.host_whitelist,
+        advertised_hosts: options.advertised_hosts,
+        ports: options.ports,
         client_cert_auth: options.client_cert_auth,
         gateway_enabled: options.gateway_enabled,
     };

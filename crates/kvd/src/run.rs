@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::FutureExt;
 use kvd_base::tasks;
-use kvd_base::urls::texts;
+use kvd_base::urls::{Url, texts};
 use kvd_gateway::V2;
 use kvd_member::admission::refusal::Overload;
 use kvd_member::cluster::damage::repair;
@@ -310,11 +310,14 @@ impl Run<'_> {
         let tracer = self.tracer.get_or_init(|| traces.map(Tracer::start));
         let grpc = ClientPort::new(server.features(), tracer.clone())?;
         let member = self.served_member(server);
+        let advertised = self.settings.advertise_client_urls.iter().filter_map(Url::host_and_port);
         let gateway = kvd_gateway::Options {
             gateway_enabled: self.settings.grpc_gateway,
             max_request_bytes: self.settings.member.request_bytes_max,
             cors: self.settings.cors.clone(),
             host_whitelist: self.settings.host_whitelist.clone(),
+            advertised_hosts: advertised.map(|(host, _)| host.to_ascii_lowercase()).collect(),
+            ports: listeners.iter().filter_map(|it| Some(it.local_address()?.port())).collect(),
             client_cert_auth: self.settings.client_tls.client_cert_auth,
             ui_enabled: self.settings.monitoring.ui,
             pprof: self.settings.monitoring.pprof,

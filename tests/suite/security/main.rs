@@ -2,6 +2,7 @@
 #![allow(missing_docs)]
 
 mod auth;
+mod browsers;
 mod certs;
 mod chains;
 mod production;

@@ -1,7 +1,7 @@
 //! Blocks cross-site access to the keys, and stops browsers from executing a stored value.
 //!
 //! A browser attaches its client certificate and saved password to requests from any page. Only origins that
-//! `--cors` lists explicitly may therefore call. The default, `*`, allows none.
+//! `--cors` lists explicitly may therefore use them, or `/v1/kv`. For those, `*` allows none.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,10 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, Method, StatusCode, header};
 
 use super::problem::{METHODS, Problem, Result};
+use crate::v3::websocket::is_upgrade_request;
 
+pub(crate) const FETCH_SITE: &str = "sec-fetch-site";
+const PREFLIGHTED_TYPES: [&str; 2] = ["application/json", "application/octet-stream"];
 const SECURITY_HEADERS: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "sandbox; default-src 'none'; frame-ancestors 'none'"),
@@ -40,7 +43,7 @@ pub(super) fn check_origin(
     if origin.is_some_and(|origin| is_listed(origin, origins)) {
         return Ok(origin.cloned());
     }
-    let is_same_origin = match request.headers().get("sec-fetch-site") {
+    let is_same_origin = match request.headers().get(FETCH_SITE) {
         Some(site) => site == "same-origin" || site == "none",
         // Browsers send `Sec-Fetch-Site` only over TLS or to loopback, so fall back to `Origin`.
         None => origin.is_none_or(|origin| is_same_host(request, origin)),
@@ -54,22 +57,40 @@ pub(super) fn check_origin(
     ))
 }
 
-/// Rejects cross-site browser requests, which could misuse a client certificate. Allows following a link, and
-/// non-browser clients, whose WebSocket libraries invent an origin. `/v1/kv` has a stricter check.
+/// Rejects cross-site browser requests. Allows following a link, and non-browser clients, whose WebSocket
+/// libraries invent an origin. `/v1/kv` has a stricter check.
 pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -> Option<Response> {
-    let headers = request.headers();
-    // Recognise a browser by its user agent too, because a WebSocket handshake may lack `Sec-Fetch-Site`. A
-    // page cannot forge the user agent of a handshake.
-    let is_browser = headers.contains_key("sec-fetch-site")
-        || headers
-            .get(header::USER_AGENT)
-            .is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
     let is_link = request.method() == Method::GET
-        && headers.get("sec-fetch-mode").is_some_and(|mode| mode == "navigate");
-    if !is_browser || is_link {
+        && request.headers().get("sec-fetch-mode").is_some_and(|mode| mode == "navigate");
+    if !is_from_browser(request) || is_link {
         return None;
     }
     check_origin(request, origins).err().map(Problem::into_response)
+}
+
+/// Recognises a browser by its user agent too, because it sends no `Sec-Fetch-Site` over plain HTTP, and may
+/// omit it from a WebSocket handshake. A page cannot forge the user agent of a handshake.
+pub(crate) fn is_from_browser(request: &Request) -> bool {
+    let headers = request.headers();
+    let agent = headers.get(header::USER_AGENT);
+    headers.contains_key(FETCH_SITE)
+        || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+}
+
+/// Returns true if the request lacks `Sec-Fetch-Site`, and CORS alone keeps a foreign page from misusing it:
+/// the page cannot read the response to a GET, and cannot send these POSTs without a successful preflight.
+///
+/// The web UI sends only such requests. Behind a proxy that rewrites `Host`, its `Origin` looks foreign.
+pub(crate) fn is_left_to_cors(request: &Request) -> bool {
+    let headers = request.headers();
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or("").trim();
+    !headers.contains_key(FETCH_SITE)
+        && match *request.method() {
+            Method::GET => !is_upgrade_request(request),
+            Method::POST => PREFLIGHTED_TYPES.iter().any(|it| media_type.eq_ignore_ascii_case(it)),
+            _ => false,
+        }
 }
 
 /// Returns true if `origins` contains `origin`. Browsers write it in lower case and without a default port.
@@ -82,7 +103,7 @@ fn without_default_port(origin: &str) -> &str {
     origin.strip_suffix(port).unwrap_or(origin)
 }
 
-fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
+pub(crate) fn is_same_host(request: &Request, origin: &HeaderValue) -> bool {
     let Some((_, host)) = origin.to_str().unwrap_or_default().split_once("://") else {
         return false;
     };

@@ -325,7 +325,9 @@ async fn the_peer_port_reports_hashes_downgrades_and_removals() {
 async fn cors_headers_follow_the_origin() {
     let allow = "access-control-allow-origin";
     let member = FakeMember::healthy();
-    let (status, headers, body) = send(client(&member), request("OPTIONS", "/no/such/path")).await;
+    let options = Options { cors: BTreeSet::from(["*".to_string()]), ..Options::default() };
+    let router = client_router(services(), member.clone(), None, options);
+    let (status, headers, body) = send(router, request("OPTIONS", "/no/such/path")).await;
     assert_eq!((status, body.as_str()), (200, ""));
     assert_eq!(headers[allow], "*");
     assert_eq!(headers["access-control-allow-methods"], "POST, GET, OPTIONS, PUT, DELETE");

@@ -37,7 +37,7 @@ async fn a_unary_call_has_etcds_body_and_headers() {
         assert_eq!(status, StatusCode::OK);
         assert_eq!(headers["content-type"], "application/json");
         assert_eq!(headers["grpc-metadata-content-type"], "application/grpc");
-        assert_eq!(headers["access-control-allow-origin"], "*");
+        assert!(!headers.contains_key("access-control-allow-origin"));
         assert_eq!(
             body,
             r#"{"header":{"cluster_id":"1","member_id":"18446744073709551615","revision":"2","raft_term":"3"},"kvs":[{"key":"Zm9v","mod_revision":"9223372036854775807"}],"count":"1"}"#
