@@ -445,12 +445,12 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
         return replace(view, policy, who, old);
     }
     if let Some(desired) = view.desired.filter(|desired| *desired > 0)
-        && name::ordinal(&who.name).is_none()
-        && is_counted(view)
-        && answering(view) >= desired as usize
+        && places_taken(view, policy, who, desired) >= desired as usize
     {
         return Admission::Wait(format!(
-            "the desired size is {desired}, and that many members are already reachable"
+            "the desired cluster size is {desired}, and the cluster already has that many members: scale up \
+             to let {} join",
+            who.name
         ));
     }
     if let Some(why) = change_under_way(view, who.id) {
@@ -471,6 +471,26 @@ pub fn admit(view: &View, policy: &Policy, who: &Applicant, learners_max: usize)
     } else {
         Admission::Wait(format!("no quorum: {healthy} of {} voters are reachable", voters.len()))
     }
+}
+
+/// Counts the members that compete with `who` for the `desired` places. A member with a wanted number keeps
+/// its place while it is down, whereas one without a number has it only while it answers.
+///
+/// Within a set such as `etcd-N`, only that set competes. Otherwise a member that was added by hand would
+/// keep a pod from returning after the loss of its disk.
+fn places_taken(view: &View, policy: &Policy, who: &Applicant, desired: u32) -> usize {
+    let set = name::ordinal(&who.name).map(|(set, _)| set);
+    let is_sibling = |member: &Member| {
+        name::ordinal(member.called()).is_some_and(|(other_set, _)| Some(other_set) == set)
+    };
+    let has_siblings = view.members.iter().any(is_sibling);
+    let rivals = view.members.iter().filter(|member| !has_siblings || is_sibling(member));
+    rivals
+        .filter(|member| match member.is_surplus(Some(desired), policy.first_ordinal) {
+            Some(is_surplus) => !is_surplus,
+            None => member.answers(),
+        })
+        .count()
 }
 
 fn shares_url_or_name(member: &Member, who: &Applicant) -> bool {

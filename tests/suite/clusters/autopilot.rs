@@ -36,6 +36,19 @@ fn copy(from: &std::path::Path, to: &std::path::Path) -> Result<()> {
     Ok(())
 }
 
+#[tokio::test]
+async fn a_stranger_joins_only_if_the_desired_size_has_room() -> Result<()> {
+    let mut set = Set::new(1, &[])?;
+    set.add_replicas_file();
+    set.start_all(1).await?;
+    set.add("visitor", "visitor", &[])?;
+    set.start(1)?;
+    set.wait_reason(1, "joining", "size is 1, and the cluster already has").await?;
+    set.wait_members(0, &["db-0"]).await?;
+    set.want(2)?;
+    set.wait_members(0, &["db-0", "visitor"]).await.map(drop)
+}
+
 /// The members' addresses appear one by one, in random order, while the members look for each other
 /// and are sometimes killed.
 #[tokio::test]

@@ -293,3 +293,20 @@ fn counted_members_are_admitted_up_to_the_wanted_number() {
     // It takes the place of a silent member, which is removed later.
     assert_eq!(ask(vec![well(0), well(1), dead(2, 1)], Some(3)), Admission::Add);
 }
+
+#[test]
+fn no_name_gets_a_place_beyond_the_desired_size() {
+    let ask = |members: &[Member], name: &str, desired| {
+        let who = Applicant { name: name.to_owned(), ..applicant(9) };
+        admit(&view(members.to_vec(), Some(desired)), &POLICY, &who, 1)
+    };
+    let hosts = [well(0), well(1), well(2)].map(host);
+    for members in [[well(0), well(1), well(2)], [well(0), well(1), dead(2, 1)], hosts] {
+        for name in ["visitor", "visitor-1", "db-01", "db-3"] {
+            assert!(matches!(ask(&members, name, 3), Admission::Wait(_)), "{name}");
+            assert_eq!(ask(&members, name, 4), Admission::Add, "{name}");
+        }
+    }
+    // A pod returns to its place, although another member was added by hand.
+    assert_eq!(ask(&[well(0), well(1), host(well(5))], "db-2", 3), Admission::Add);
+}

@@ -55,7 +55,7 @@ async fn members_without_numbers_or_names_are_found_and_counted() -> Result<()> 
     let ended = set.members[2].wait_exit(DEADLINE).await?;
     ensure!(ended.success(), "{ended}: {}", set.members[2].log());
     set.start(2)?;
-    set.wait_reason(2, "joining", "the desired size is 3, and that many members").await?;
+    set.wait_reason(2, "joining", "size is 3, and the cluster already has").await?;
     wanted.set(4);
     set.members[2].wait_ready(DEADLINE).await?;
     let four = set.wait_members(0, &["alpha", "beta", "delta", "gamma"]).await?;
