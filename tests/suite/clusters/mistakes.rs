@@ -32,7 +32,9 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     // The clusters have the same IDs, and their members advertise the same URL.
     let unused = Port::reserve()?;
     let advertised = format!("--advertise-client-urls=http://127.0.0.1:{}", unused.number());
-    let mut cluster = Cluster::prepare(2, &[&advertised, "--bcrypt-cost=4"])?;
+    // With any other peer URL than the restored one, the members would refuse to start.
+    let peer_url = "--initial-advertise-peer-urls=http://localhost:2380";
+    let mut cluster = Cluster::prepare(2, &[&advertised, peer_url, "--bcrypt-cost=4"])?;
     for member in &cluster.members {
         let data_dir = member.data_dir().display().to_string();
         printed::at(member, &format!("kvutl --data-dir {data_dir} snapshot restore {file}"))?;
@@ -51,6 +53,43 @@ async fn members_that_were_restored_without_their_names_are_separate_clusters() 
     let text = wait_for(member, &doctor_at(&cluster.client_urls()), SEPARATE).await?;
     ensure!(text.contains("requires a login") && text.contains("with --user NAME"), "{text}");
     Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_data_of_a_local_member_is_refused_for_a_larger_cluster() -> Result<()> {
+    let mut cluster = Cluster::prepare(2, &[])?;
+    let list = cluster.initial_cluster().to_owned();
+    let mut refusals = Vec::new();
+    for member in &mut cluster.members {
+        // As a package starts it.
+        let unused = Port::reserve()?;
+        let local_url = format!("http://127.0.0.1:{}", unused.number());
+        member.add_arguments(&["--initial-advertise-peer-urls", &local_url]);
+        member.start(&format!("{}={local_url}", member.name()))?;
+        member.wait_ready(LONG_DEADLINE).await?;
+        member.put("owner", member.name()).await?;
+        member.kill()?;
+        member.add_arguments(&["--initial-advertise-peer-urls", &member.peer_url()]);
+        member.start(&list)?;
+        ensure!(!member.wait_exit(LONG_DEADLINE).await?.success());
+        refusals.push(member.wait_log_line("separate stores", LONG_DEADLINE).await?);
+    }
+
+    // The first member keeps its data, and the second gives it up.
+    let [first, second] = &mut cluster.members[..] else { anyhow::bail!("two members") };
+    first.start(&format!("m0={}", first.peer_url()))?;
+    first.wait_ready(LONG_DEADLINE).await?;
+    printed::at(first, printed::command(&refusals[0], "kvctl member update")?)?;
+    first.terminate(LONG_DEADLINE).await?;
+    first.start(&list)?;
+    let add = format!("kvctl member add m1 --peer-urls={}", second.peer_url());
+    wait_for(first, &add, "added to cluster").await?;
+    let data = second.data_dir().join("member");
+    ensure!(refusals[1].contains(&format!("move {} away", data.display())), "{refusals:?}");
+    std::fs::rename(&data, data.with_extension("old"))?;
+    second.add_arguments(&["--initial-cluster-state=existing"]);
+    second.start(&list)?;
+    wait_for(second, "kvctl get owner", "owner\nm0\n").await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -19,12 +19,14 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use kvd_api::pb::etcdserverpb::Member as MemberRecord;
 use kvd_autopilot::bootstrap::Founder;
 use kvd_base::escape::shell_word;
 use kvd_base::ids::MemberId;
+use kvd_base::urls::Url;
 use kvd_raft::Member;
 use sha1::{Digest, Sha1};
 
@@ -299,8 +301,13 @@ pub fn refuse_removed(config: &Config) -> Result<()> {
 }
 
 /// Fails if the configured name and peer URLs belong to a different member than the data does, which suggests
-/// a wrong `--data-dir`.
+/// a wrong `--data-dir`, or if the data of a local cluster of one was left in place for a larger cluster.
 pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) -> Result<()> {
+    if let [only] = members
+        && MemberId(only.id) == own_id
+    {
+        refuse_separate_cluster(config, only)?;
+    }
     let record = members.iter().find(|member| MemberId(member.id) == own_id);
     let here = members.iter().find(|member| {
         member.name == config.name && sorted(&member.peer_ur_ls) == sorted(&config.peer_urls)
@@ -323,6 +330,48 @@ pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) 
         }
         _ => Ok(()),
     }
+}
+
+/// Fails if the cluster's `only` member has loopback peer URLs, while the settings give it another URL and
+/// list other members. Each of those would serve a store of its own.
+///
+/// Differs from etcd, which ignores the settings.
+fn refuse_separate_cluster(config: &Config, only: &MemberRecord) -> Result<()> {
+    let recorded_urls = &only.peer_ur_ls;
+    let is_own_url = |url: &String| recorded_urls.contains(url) || config.peer_urls.contains(url);
+    let others: Vec<&str> = (config.initial_cluster.iter())
+        .filter(|(name, urls)| **name != config.name && !urls.iter().any(is_own_url))
+        .map(|(name, _)| name.as_str())
+        .collect();
+    if others.is_empty()
+        || config.force_new_cluster
+        || !recorded_urls.iter().all(|url| is_loopback(url))
+        || config.peer_urls.iter().all(|url| recorded_urls.contains(url))
+    {
+        return Ok(());
+    }
+    let wal: String = config.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect();
+    let what = format!(
+        "this is the data of a cluster of one at {}, but --initial-cluster also lists {}, so the members \
+         would serve separate stores. To start this member without its data, move {}{wal} away. To keep \
+         the data, list only this member in --initial-cluster, start it, run `kvctl member update {:x} \
+         --peer-urls={}`, and add the others with `kvctl member add`. If several members have data that \
+         you need, see docs/runbooks.md#the-members-form-separate-clusters",
+        recorded_urls.join(","),
+        others.join(", "),
+        config.member_dir().display(),
+        only.id,
+        shell_word(config.peer_urls.join(","))
+    );
+    Err(StartError::Identity { path: path(config), what }.into())
+}
+
+fn is_loopback(url: &str) -> bool {
+    let Ok(url) = Url::parse(url) else { return false };
+    url.host_and_port().is_some_and(|(host, _)| {
+        host.eq_ignore_ascii_case("localhost")
+            || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    })
 }
 
 fn sorted(urls: &[String]) -> Vec<String> {
