@@ -2,6 +2,7 @@
 //! response.
 
 use std::ffi::OsString;
+use std::io::Write;
 use std::pin::Pin;
 
 use kvd_api::ETCD_VERSION;
@@ -11,7 +12,7 @@ use crate::args::{
     AlarmCommand, AutopilotCommand, CheckCommand, Command, Globals, help, is_called_as_etcdctl,
 };
 use crate::failure::{Failure, Outcome};
-use crate::print::{EscapingWriter, Streams};
+use crate::print::{EscapingWriter, Streams, VerdictWriter};
 
 mod auth;
 mod certs;
@@ -40,6 +41,7 @@ mod transfer;
 
 use cluster::{alarm, autopilot, backup, endpoint, maintenance, member, migration, upgrade};
 pub(crate) use completion::run_completion_if_requested;
+pub(crate) use keys::watchdog::run_watchdog_if_requested;
 use keys::{copy, edit, elect, find, kv, lease, lock, mirror, tree, txn, watch};
 use limits::{limit, quota};
 use session::Session;
@@ -48,10 +50,12 @@ use transfer::{apply, export, import};
 /// Runs a command. After some failures, such as a timeout, queries the cluster for the cause and adds it to
 /// the error.
 pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) -> Outcome {
-    profile::confirm_override(globals, to)?;
     if !command.allows_mixed_clusters() {
         build_runtime(1)?.block_on(diagnosis::check_single_cluster(globals))?;
     }
+    let out: &mut dyn Write =
+        if has_verdict(command) { &mut VerdictWriter(to.out) } else { to.out };
+    let to = &mut Streams { out, err: to.err };
     // `diff` and `history` print ANSI colour codes, which `EscapingWriter` would escape. They bypass it, and
     // escape control characters in keys and values themselves.
     let has_colours =
@@ -77,6 +81,20 @@ pub(crate) fn run(globals: &Globals, command: &Command, to: &mut Streams<'_>) ->
             Err(failure.with_explanation(&why))
         }
         done => done,
+    }
+}
+
+/// Returns true if the exit code says what the command has found, so that a closed pipe must not make it 0.
+fn has_verdict(command: &Command) -> bool {
+    match command {
+        Command::Apply(args) => args.dry_run,
+        Command::Backup(_)
+        | Command::Check(_)
+        | Command::Diff(_)
+        | Command::Doctor(_)
+        | Command::Endpoint(_)
+        | Command::Follow(_) => true,
+        _ => false,
     }
 }
 

@@ -27,7 +27,9 @@ use print::{MessageWriter, Streams};
 const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
 
 fn main() -> ExitCode {
-    if let Some(code) = commands::run_completion_if_requested() {
+    if let Some(code) =
+        commands::run_watchdog_if_requested().or_else(commands::run_completion_if_requested)
+    {
         return code;
     }
     kvd_client::name_flags_in_errors();

@@ -32,7 +32,7 @@ mod table;
 mod tests;
 
 pub(crate) use escaping::EscapingWriter;
-pub(crate) use messages::MessageWriter;
+pub(crate) use messages::{MessageWriter, VerdictWriter};
 
 /// The output streams: data goes to `out`, and messages go to `err`.
 pub(crate) struct Streams<'s> {

@@ -236,3 +236,36 @@ async fn a_hangup_stays_ignored_under_nohup() -> Result<()> {
     assert_eq!(printed::at(&cluster.members[0], line)?, "survived\n");
     Ok(())
 }
+
+/// Returns true if the process whose ID is in the cluster's file `name` is running, and not a zombie.
+fn is_running(cluster: &Cluster, name: &str) -> Result<bool> {
+    let id: u32 = fs::read_to_string(cluster.folder().join(name))?.trim().parse()?;
+    Ok(fs::read_link(format!("/proc/{id}/exe")).is_ok())
+}
+
+#[tokio::test]
+async fn the_processes_of_a_killed_holder_end_before_its_lease() -> Result<()> {
+    let cluster = Cluster::start(1, &[]).await?;
+    let script = "trap '' TERM; echo $$ >script; (setsid sleep 300 & echo $! >orphan)
+        env -i sleep 300 & echo $! >child; echo started $PPID $$; wait";
+    for arguments in ["-KILL $KVCTL", "-KILL -$KVCTL"] {
+        let mut holder = hold(&cluster, "10m", script).await?;
+        kill(&holder, arguments)?;
+        holder.wait_exit(DEADLINE).await?;
+        wait::until("the end of the processes", DEADLINE, || async {
+            for name in ["script", "orphan", "child"] {
+                ensure!(!is_running(&cluster, name)?, "{name}");
+            }
+            Ok(())
+        })
+        .await?;
+        ensure!(is_locked(&cluster)?);
+        printed::at(&cluster.members[0], DELETE)?;
+    }
+
+    // A command that ends normally may leave a daemon behind.
+    let script = format!("({JOB}) & echo $! >daemon");
+    let mut holder = hold(&cluster, "10m", &script).await?;
+    ensure!(holder.wait_exit(DEADLINE).await?.success() && is_running(&cluster, "daemon")?);
+    Ok(fs::write(cluster.folder().join("done"), "")?)
+}

@@ -147,7 +147,7 @@ async fn a_closed_port_is_awaited_on_request_and_as_etcdctl() -> Result<()> {
 
 #[tokio::test]
 #[ignore = "needs script"]
-async fn a_variable_never_overrides_a_named_profile_silently() -> Result<()> {
+async fn a_variable_never_overrides_a_named_profile() -> Result<()> {
     let shell = Shell(Cluster::start(1, &[]).await?);
     shell.expect(
         "kvctl profile add test --endpoints=127.0.0.1:1",
@@ -159,15 +159,19 @@ async fn a_variable_never_overrides_a_named_profile_silently() -> Result<()> {
         assert_eq!(shell.run(&format!("kvctl put a 1 {flags}"))?, "OK\n");
     }
     for (answer, line, code, text) in [
-        ("n", "kvctl --profile=test del a", 1, "nothing was sent"),
-        ("n", "echo 2 | KVCTL_PROFILE=test kvctl put a", 1, "nothing was sent"),
-        ("y", "kvctl --profile=test get a", 0, "a\r\n1\r\n"),
+        ("y", "kvctl --profile=test del a", 1, "nothing was sent"),
+        ("y", "kvctl get a", 0, "overrides the profile test"),
         ("n", "kvctl revert --to=1", 1, "\nRevert 1 key?"),
         ("n", "kvctl revert --to=1 --profile=here", 1, "\nProfile here: Revert 1 key?"),
     ] {
         shell.expect(&format!("echo {answer} | script -qec '{line}' /dev/null"), code, text)?;
     }
-    shell.expect("kvctl --profile=test del a", 0, "`unset KVCTL_ENDPOINTS`.\n1\n")?;
+    let url = shell.0.members[0].client_url();
+    let conflict =
+        format!("the profile test selects 127.0.0.1:1, but KVCTL_ENDPOINTS selects {url}");
+    shell.expect("kvctl --profile=test del a", 1, &conflict)?;
+    shell.expect("KVCTL_PROFILE=test kvctl del a", 1, &conflict)?;
+    shell.expect("kvctl get a", 0, "a\n1\n")?;
     shell.run(
         "kvctl profile add tls --cacert=ca.crt; grep -F \"$(pwd -P)/ca.crt\" kvd/profiles.json",
     )?;
@@ -209,5 +213,48 @@ async fn scripts_for_etcd_find_its_version_and_may_quote_endpoints() -> Result<(
     let url = shell.0.members[0].client_url();
     shell.run(&format!("kvctl put a 1 --endpoints='\"{url}\",\"{url}\"'"))?;
     shell.expect(&format!("KVCTL_ENDPOINTS='\"{url}\"' kvctl get a"), 0, "a\n1\n")?;
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failure_keeps_its_exit_code_if_the_output_is_a_closed_pipe() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    let code_with_closed_pipe = |line: &str| -> Result<Option<i32>> {
+        let (reader, writer) = std::io::pipe()?;
+        drop(reader);
+        let mut command = shell.command(&format!("kvctl {line} 2>/dev/null"))?;
+        Ok(command.stdout(writer).status()?.code())
+    };
+    shell.run("kvctl put a 1; kvctl put a 2")?;
+    assert_eq!(code_with_closed_pipe("diff --from=1h")?, Some(0));
+    assert_eq!(code_with_closed_pipe("doctor --all")?, Some(0));
+    assert_eq!(code_with_closed_pipe("doctor --production")?, Some(1));
+    shell.run("kvctl compaction now; kvctl put b 1")?;
+    shell.expect("kvctl diff --from=1h", 1, "+ b = 1")?;
+    shell.expect("kvctl diff --from=3", 0, "+ b = 1")?;
+    assert_eq!(code_with_closed_pipe("diff --from=1h")?, Some(1));
+    Ok(())
+}
+
+#[tokio::test]
+async fn undo_and_tree_do_not_pass_over_the_keys_of_api_2() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &[]).await?);
+    shell.run("kvctl put a 1; kvctl put a 1; kvctl del a")?;
+    ensure!(!shell.run("kvctl tree --by=size")?.contains("v2"));
+    shell.run("export KVCTL_API=2; kvctl set message hello; kvctl rm message")?;
+    for (arguments, code, text) in [
+        ("--undo=6", 1, "revision 6 changed keys of the v2 API"),
+        ("/message --undo=6", 1, "v2 API"),
+        ("--undo=4-6", 1, "use --undo=4."),
+        ("--to=4", 1, "revisions 5-6 changed keys of the v2 API"),
+        ("--undo=3", 0, "Nothing has changed"),
+        ("b --undo=4", 0, "Nothing under the prefix"),
+        ("a --undo=4-6", 0, "reverted 1 key"),
+        ("--undo=4", 0, "reverted 0 keys"),
+    ] {
+        shell.expect(&format!("kvctl revert {arguments} --yes"), code, text)?;
+    }
+    shell.expect("kvctl tree --by=size", 0, " B of v2 API keys")?;
+    ensure!(!shell.run("kvctl tree a")?.contains("v2"));
     Ok(())
 }

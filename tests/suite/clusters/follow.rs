@@ -64,9 +64,22 @@ pub(super) fn client(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls()).build()?)
 }
 
+/// Returns the output of `follow status`, whose exit code must say whether the source can be copied.
+pub(super) fn status_text(cluster: &Cluster, flags: &[&str]) -> Result<String> {
+    let output = Kvctl::of_cluster(cluster)?.flags(flags).output("follow status")?;
+    let text = String::from_utf8(output.stdout.clone())?;
+    ensure!(!text.is_empty(), "{output:?}");
+    let cannot_copy = match serde_json::from_str::<Value>(&text) {
+        Ok(status) => status["taken_over_at"].is_null() && status["trouble"] != "",
+        Err(_) => text.contains("It cannot be copied"),
+    };
+    kvd_tests::require!(output.status.code() == Some(cannot_copy.into()), "{output:?}");
+    Ok(text)
+}
+
 pub(super) async fn wait_phase(cluster: &Cluster, phase: &str) -> Result<Value> {
     wait::until(phase, DEADLINE, || async {
-        let status = Kvctl::of_cluster(cluster)?.succeed(&["follow", "status", "-w", "json"])?;
+        let status = status_text(cluster, &["-w", "json"])?;
         let status: Value = serde_json::from_str(&status)?;
         ensure!(status["phase"] == phase, "{status}");
         Ok(status)
@@ -270,8 +283,7 @@ async fn an_interrupted_take_over_leaves_one_cluster_that_takes_writes() -> Resu
         drop(which.await);
         cluster.restart(victim).await?;
         let status = wait::until("an outcome", DEADLINE, || async {
-            let status =
-                Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status", "-w", "json"])?;
+            let status = status_text(&cluster, &["-w", "json"])?;
             let status: Value = serde_json::from_str(&status)?;
             ensure!(status["phase"] == "following" || status["phase"] == "open", "{status}");
             Ok(status)
@@ -395,7 +407,7 @@ async fn clients_wait_until_the_copy_can_begin() -> Result<()> {
         ensure!(refused == Some(WireError::StillCopying), "{refused:?}");
     }
     wait::until("the reason", DEADLINE, || async {
-        let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+        let status = status_text(&cluster, &[])?;
         ensure!(status.contains("authentication on"), "{status}");
         Ok(())
     })

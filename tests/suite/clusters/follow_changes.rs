@@ -16,7 +16,7 @@ use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use tokio::sync::watch;
 
-use super::follow::{TAKE_OVER, client, options, revision};
+use super::follow::{TAKE_OVER, client, options, revision, status_text};
 use super::follow_checks::{follower, refusal};
 use super::follow_closed::{root, with_users};
 use super::follow_guards::disarm;
@@ -80,7 +80,7 @@ async fn one_history_outlasts_a_source_that_is_stopped_replaced_and_disarmed(
     let event = watch.next().await?.events.pop().and_then(|event| event.kv);
     let report = format!("its revisions {} to", event.context("a put")?.mod_revision);
     let is_reported = async |cluster: &Cluster| {
-        let status = Kvctl::of_cluster(cluster)?.succeed(&["follow", "status"])?;
+        let status = status_text(cluster, &[])?;
         ensure!(status.contains(&report), "{status}");
         Ok(())
     };
@@ -138,7 +138,7 @@ async fn one_history_outlasts_a_changed_password() -> Result<()> {
 
     root(&source)?.user_change_password("root", "new").await?;
     wait::until("the refusal", DEADLINE, || async {
-        let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+        let status = status_text(&cluster, &[])?;
         ensure!(status.contains("clients are refused"), "{status}");
         Ok(())
     })
@@ -189,7 +189,7 @@ async fn an_endpoint_of_another_cluster_with_the_same_id_is_skipped() -> Result<
     }
     ensure!(revision(&client(&source)?).await? == 21);
     ensure!(revision(&client(&twin)?).await? == 51);
-    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+    let status = status_text(&cluster, &[])?;
     let report = format!("{} belongs to another cluster with the same ID", urls[1]);
     ensure!(status.contains(&report), "{status}");
     Ok(())

@@ -114,7 +114,7 @@ async fn a_member_of_the_last_release_keeps_the_lock() -> Result<()> {
     copy.restart(0).await?;
     wait_for_alice(&copy, true).await?;
     run(&source, "echo rotated | kvctl user passwd root --interactive=false --user=root:secret")?;
-    wait_for(&copy, "kvctl follow status", "clients are refused").await?;
+    wait_for(&copy, "! kvctl follow status", "clients are refused").await?;
     source.members[0].kill()?;
     copy.members[0].kill()?;
     copy.members[0].set_program(Some(&programs::released()?.join("kvd")));
@@ -133,7 +133,7 @@ async fn a_locked_copy_without_a_root_opens_from_its_data_directory() -> Result<
     copy.members[0].kill()?;
     turn_authentication_on(&source).await?;
     copy.restart(0).await?;
-    wait_for(&copy, "kvctl follow status", "this copy has no root user").await?;
+    wait_for(&copy, "! kvctl follow status", "this copy has no root user").await?;
     source.members[0].kill()?;
     run(&copy, &format!("! {OPEN} --command-timeout=3s"))?;
     copy.members[0].terminate(DEADLINE).await?;
@@ -153,7 +153,7 @@ async fn a_restore_with_a_bump_is_a_divergence_if_it_has_lost_a_change() -> Resu
         source.members[0].kill()?;
         restore(&mut source, "--bump-revision=1000 --mark-compacted").await?;
         if !change.starts_with("get") {
-            wait_for(&copy, "kvctl follow status", "does not continue").await?;
+            wait_for(&copy, "! kvctl follow status", "does not continue").await?;
             run(&copy, "! kvctl follow take-over --old-cluster-lost")?;
             run(&copy, OPEN)?;
         }
@@ -185,7 +185,7 @@ async fn a_standby_rejects_reads_while_its_source_is_restored_with_a_new_token()
     let standby = follower(&source.members[0].client_url(), &["--follow-read-only"]).await?;
     restore_with_new_token(&mut source).await?;
     wait_for(&standby, READ, RESTORED).await?;
-    let status = wait_for(&standby, "kvctl follow status", RESTORED).await?;
+    let status = wait_for(&standby, "! kvctl follow status", RESTORED).await?;
     ensure!(status.contains(OPEN), "{status}");
     run(&standby, "kvctl snapshot save standby.db")?;
 

@@ -30,7 +30,7 @@ async fn one_deletion_is_found_and_undone_after_a_compaction() -> Result<()> {
         "for key in a/1 a/2 b; do kvctl put app/$key old; done; kvctl compaction now
          kvctl del app/a/ --prefix; kvctl del app/b; kvctl put app/a/2 new",
     )?;
-    let diff = production.run("kvctl diff app/ --from=1h 2>&1")?;
+    let diff = production.run("kvctl diff app/ --from=1h 2>&1 && exit 9 || test $? = 1")?;
     ensure!(diff.contains("- app/b") && diff.contains("oldest revision"), "{diff}");
     production.run("kvctl revert app/ --to=1h --yes 2>&1 | grep 'begins later'")?;
 

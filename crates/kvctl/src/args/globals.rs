@@ -96,8 +96,6 @@ pub(crate) struct Globals {
     /// command addresses other endpoints than the profile's.
     #[arg(skip)]
     pub(super) used_profile: Option<String>,
-    #[arg(skip)]
-    pub(crate) profile_override: Option<ProfileOverride>,
     /// The flags with which a suggested command reaches the same cluster, each preceded by a space. They
     /// include no login.
     #[arg(skip)]
@@ -190,16 +188,6 @@ impl Globals {
         }
         Ok(tls)
     }
-}
-
-/// A variable that sends the command to other endpoints than those of its profile.
-#[derive(Clone, Debug)]
-pub(crate) struct ProfileOverride {
-    pub(crate) warning: String,
-    /// Where the command goes.
-    pub(crate) addresses: String,
-    /// True if `--profile` or its variable names the profile, and false if `profile use` selected it.
-    pub(crate) is_named: bool,
 }
 
 /// The values of `--discovery-srv` and the flags that belong to it.

@@ -70,7 +70,7 @@ pub(crate) fn parse(
                 && let Some(variable) = cluster_variable(environment)
             {
                 warn(format!(
-                    "Warning: {variable} overrides every profile until you run `unset {variable}`."
+                    "Warning: {variable} conflicts with profiles until you run `unset {variable}`."
                 ));
             }
             let command = Command::Profile(profile);
@@ -127,7 +127,7 @@ fn add_variables_and_profile(
     let mut line = from_matches(&matches)?;
     if !matches!(line.command, Some(Command::Playground(_))) {
         let typed_flags = profile_from_flags(root, typed_matches);
-        compare_clusters(root, name, &typed_flags, environment, &mut line.globals)?;
+        compare_clusters(root, name, &typed_flags, environment, &mut line.globals, warn)?;
     }
     Ok(line)
 }

@@ -1,13 +1,13 @@
 //! Takes flags from a profile, and notices when other settings send a command to a different cluster.
 
 use std::ffi::OsString;
+use std::io::{self, IsTerminal as _};
 
 use clap::{ArgMatches, FromArgMatches as _};
-use kvd_base::escape::shell_word;
+use kvd_base::escape::{self, shell_word};
 
 use super::Globals;
 use super::environment::{Environment, is_on_command_line};
-use super::globals::ProfileOverride;
 use super::matches::parse_words;
 use crate::failure::Failure;
 use crate::profiles::{self, Profile, Profiles};
@@ -69,14 +69,18 @@ pub(super) fn profile_flags(
     Ok((name.map(str::to_owned), flags.collect()))
 }
 
-/// Records in `globals` whether the command addresses the cluster of the profile `name`, and otherwise
-/// whether a variable is the cause. `typed_flags` are the global flags on the command line.
+/// Records in `globals` whether the command addresses the cluster of the profile `name`. `typed_flags` are
+/// the global flags on the command line.
+///
+/// Fails if a variable selects another cluster than a profile that the user has named. For the profile from
+/// `profile use`, that causes only a warning on a terminal.
 pub(super) fn compare_clusters(
     root: &clap::Command,
     name: String,
     typed_flags: &Profile,
     environment: &Environment,
     globals: &mut Globals,
+    warn: &mut dyn FnMut(String),
 ) -> Result<(), Failure> {
     let mut flags = Profiles::load()?.profiles.remove(&name).unwrap_or_default();
     let has_cluster = CLUSTER_FLAGS.iter().any(|flag| flags.contains_key(*flag));
@@ -91,14 +95,22 @@ pub(super) fn compare_clusters(
         && !are_among(&addresses, &intended_addresses)
         && let Some(variable) = cluster_variable(environment)
     {
-        let addresses = addresses.join(",");
-        let warning = format!(
-            "Warning: {variable} overrides the profile {name}, so this command goes to {addresses} instead \
-             of {}. To use the profile, run `unset {variable}`.",
-            intended_addresses.join(",")
-        );
-        let is_named = globals.profile().is_some();
-        globals.profile_override = Some(ProfileOverride { warning, addresses, is_named });
+        let [actual, intended] = [addresses, intended_addresses].map(|list| {
+            escape::line(&Vec::from_iter(list.into_iter().map(without_login)).join(",")).to_string()
+        });
+        let name = escape::line(&name);
+        if globals.profile().is_some() {
+            return Err(Failure::error(format!(
+                "the profile {name} selects {intended}, but {variable} selects {actual}, so nothing was \
+                 sent: run `unset {variable}`, or pass --endpoints"
+            )));
+        }
+        if io::stderr().is_terminal() {
+            warn(format!(
+                "Warning: {variable} overrides the profile {name}, so this command goes to {actual} instead \
+                 of {intended}. To use the profile, run `unset {variable}`."
+            ));
+        }
     }
     Ok(())
 }

@@ -361,7 +361,7 @@ const PLAYGROUND_LONG_HELP: &str = "Starts a local cluster on free ports, with i
     $ kvctl playground --tls\n";
 
 const PROFILE_LONG_HELP: &str = "Saves endpoints, certificates and users as a named profile for later commands.\n\
-    Flags and environment variables override the profile.\n\n\
+    Flags and variables override the profile, but --profile fails if a variable selects other endpoints.\n\n\
     $ kvctl profile add prod --endpoints=10.0.0.1:2379,10.0.0.2:2379 --cacert=ca.crt\n\
     $ kvctl profile use prod\n$ kvctl --profile=test get app/color\n";
 

@@ -19,3 +19,4 @@ pub(crate) mod reporting_watch;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod watch;
+pub(crate) mod watchdog;

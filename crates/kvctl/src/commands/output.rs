@@ -3,7 +3,7 @@
 //! Data goes to standard output, as text or with `--write-out=json` as one JSON object per line. Questions
 //! and summaries go to standard error.
 
-use std::io::{BufRead, IsTerminal as _, Write};
+use std::io::IsTerminal as _;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -143,19 +143,10 @@ pub(crate) fn confirm(question: &str, to: &mut Streams<'_>) -> Result<bool, Fail
     if !std::io::stdin().is_terminal() {
         return Ok(false);
     }
-    ask(question, &mut std::io::stdin().lock(), to.err)
-}
-
-/// Asks a question. Returns true if the answer is yes.
-pub(crate) fn ask(
-    question: &str,
-    input: &mut dyn BufRead,
-    output: &mut dyn Write,
-) -> Result<bool, Failure> {
-    write!(output, "{question} [y/N] ")?;
-    output.flush()?;
+    write!(to.err, "{question} [y/N] ")?;
+    to.err.flush()?;
     let mut answer = String::new();
-    input.read_line(&mut answer)?;
+    std::io::stdin().read_line(&mut answer)?;
     Ok(matches!(answer.trim().to_lowercase().as_str(), "y" | "yes"))
 }
 

@@ -1,13 +1,8 @@
 //! profile add, use, list, remove: names for endpoints and certificates.
 
 use std::ffi::OsString;
-use std::fs::File;
-use std::io::{self, BufReader, IsTerminal as _};
 
-use kvd_base::escape;
-
-use super::output::{ask, confirm};
-use crate::args::{Globals, ProfileCommand};
+use crate::args::ProfileCommand;
 use crate::failure::{Failure, Outcome};
 use crate::print::Streams;
 use crate::profiles::{PATH_FLAGS, Profile, Profiles};
@@ -83,34 +78,6 @@ fn with_absolute_paths(mut profile: Profile) -> Result<Profile, Failure> {
         *value = path.to_string_lossy().into_owned();
     }
     Ok(profile)
-}
-
-/// Warns if a variable overrides the profile's endpoints. If the user named the profile and is at a terminal,
-/// fails unless they agree to continue.
-pub(super) fn confirm_override(globals: &Globals, to: &mut Streams<'_>) -> Outcome {
-    let Some(conflict) = &globals.profile_override else {
-        return Ok(());
-    };
-    let has_keyboard = io::stdin().is_terminal();
-    let has_screen = io::stderr().is_terminal();
-    if conflict.is_named || has_screen {
-        super::outage::notify(&escape::line(&conflict.warning));
-    }
-    if !conflict.is_named || !(has_keyboard || has_screen) {
-        return Ok(());
-    }
-    let question = format!("Continue with {}?", escape::line(&conflict.addresses));
-    let is_confirmed = match File::options().read(true).write(true).open("/dev/tty") {
-        // One of the streams is redirected, as in `cat value | kvctl put key`.
-        Ok(terminal) if has_keyboard != has_screen => {
-            ask(&question, &mut BufReader::new(&terminal), &mut &terminal)?
-        }
-        _ => !has_keyboard || confirm(&question, to)?,
-    };
-    if !is_confirmed {
-        return Err(Failure::error("nothing was sent; unset the variable, or pass --endpoints"));
-    }
-    Ok(())
 }
 
 fn single_arg(words: &[OsString]) -> Result<String, Failure> {

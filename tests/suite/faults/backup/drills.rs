@@ -208,7 +208,7 @@ async fn the_source_of_a_standby_returns_empty() -> Result<()> {
     let (mut production, standby) = standby_of_lost_source().await?;
     production.cluster.start_all().await?;
     let lines = commands::<3>(MIGRATION, "The source has another history")?;
-    let status = wait_for(&production, &standby, "kvctl follow status", " of 1\n").await?;
+    let status = wait_for(&production, &standby, "! kvctl follow status", " of 1\n").await?;
     ensure!(status.contains(lines[1]), "{status}");
     for line in lines {
         run(&production, &standby, line)?;

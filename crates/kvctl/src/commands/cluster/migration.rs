@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::args::{FollowCommand, Globals, TakeOverArgs};
 use crate::commands::session::parse_status_report;
 use crate::commands::{Session, progress};
-use crate::failure::{Failure, Outcome};
+use crate::failure::{self, Failure, Outcome};
 use crate::print::Streams;
 
 pub(crate) async fn run(
@@ -30,10 +30,15 @@ pub(crate) async fn run(
                 progress::elapsed_time_spinner("counting writes on both clusters".to_owned());
             let report = fetch_status(&client).await.map_err(to_failure)?;
             drop(spinner);
+            let status: Status = parse_status_report(&report)?;
+            let cannot_copy = status.taken_over_at.is_none() && !status.trouble.is_empty();
             if globals.write_out == "json" {
                 write!(to.out, "{}", escape::json(&report))?
             } else {
-                writeln!(to.out, "{}", StatusDisplay(parse_status_report(&report)?))?
+                writeln!(to.out, "{}", StatusDisplay(status))?
+            }
+            if cannot_copy {
+                return Err(Failure::silent(failure::ERROR));
             }
         }
         FollowCommand::Check(args) => {

@@ -1,8 +1,8 @@
 //! lock: holds a lock until a signal, or while a command runs.
 //!
-//! Differs from etcd: the command and its descendants are stopped when the lock is lost, and signals are
-//! passed on to them, where etcdctl leaves them running. The lock's lease is revoked at the end, where
-//! etcdctl lets it expire.
+//! Differs from etcd: the command and its descendants are stopped when the lock is lost or kvctl is killed,
+//! and signals are passed on to them, where etcdctl leaves them running. The lock's lease is revoked at the
+//! end, where etcdctl lets it expire.
 //!
 //! Source: etcd `etcdctl/ctlv3/command/lock_command.go`.
 
@@ -19,6 +19,7 @@ use tokio::time::{sleep, timeout};
 
 use super::ownership;
 use super::process_tree::{self, ProcessTree};
+use super::watchdog::Watchdog;
 use crate::args::{Globals, LockArgs};
 use crate::commands::child::{self, SignalListener};
 use crate::commands::outage::notify;
@@ -26,6 +27,7 @@ use crate::commands::{Session, bytes};
 use crate::failure::{self, Failure, Outcome};
 use crate::print::{Streams, to_range_response};
 
+const KEY_VARIABLE: &str = "ETCD_LOCK_KEY";
 /// How long to wait for the lock before telling the user who holds it.
 const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// Time for the lease's renewal task to notice an expiry that happened while kvctl was suspended.
@@ -102,7 +104,21 @@ async fn hold_lock(
     to: &mut Streams<'_>,
 ) -> Outcome {
     if !command.is_empty() {
-        return run_under_lock(lease, mutex, signals, command).await;
+        let marker = [KEY_VARIABLE.as_bytes(), b"=", &mutex.key().cloned().unwrap_or_default()];
+        // Started first, so that `ProcessTree` does not take it for a process of the command.
+        let mut watchdog = Watchdog::spawn(&marker.concat())
+            .inspect_err(|error| {
+                notify(&format!(
+                    "Warning: the command would keep running if kvctl were killed, because its watchdog \
+                     cannot start: {error}"
+                ));
+            })
+            .ok();
+        let outcome = run_under_lock(lease, mutex, signals, command, watchdog.as_mut()).await;
+        if let Some(watchdog) = watchdog {
+            watchdog.dismiss();
+        }
+        return outcome;
     }
     print_lock_key(&session.client, mutex, session, to).await?;
     tokio::select! {
@@ -139,11 +155,16 @@ async fn run_under_lock(
     mutex: &mut Mutex<'_>,
     signals: &mut SignalListener,
     command: &[OsString],
+    watchdog: Option<&mut Watchdog>,
 ) -> Outcome {
     // By default these signals would kill kvctl, and leave the command running without the lock.
     signals.catch_unless_ignored(Signal::HUP)?;
     signals.catch_unless_ignored(Signal::QUIT)?;
-    let status = match spawn_command(mutex, command) {
+    let running = spawn_command(mutex, command);
+    if let (Ok(running), Some(watchdog)) = (&running, watchdog) {
+        watchdog.watch(running.command_id());
+    }
+    let status = match running {
         Ok(mut running) => tokio::select! {
             status = wait_forwarding_signals(&mut running, signals) => status,
             () = mutex.lost() => return stop_command(lease, &mut running).await,
@@ -166,7 +187,7 @@ fn spawn_command(mutex: &Mutex<'_>, command: &[OsString]) -> io::Result<ProcessT
     let token = mutex.fencing_token().unwrap_or_default();
     let mut command = child::build_command(command);
     command
-        .env("ETCD_LOCK_KEY", OsString::from_vec(key.to_vec()))
+        .env(KEY_VARIABLE, OsString::from_vec(key.to_vec()))
         .env("ETCD_LOCK_REV", revision.to_string())
         .env("KVD_FENCING_TOKEN", token.to_string());
     ProcessTree::spawn(command.as_std_mut())

@@ -25,9 +25,9 @@ const SIGKILL_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A process. The start time distinguishes it from a later process with the same ID.
 #[derive(Clone, Copy, PartialEq, Eq)]
-struct Process {
-    id: Pid,
-    start_time: u64,
+pub(super) struct Process {
+    pub(super) id: Pid,
+    pub(super) start_time: u64,
 }
 
 /// A command and its descendants. It reaps every child of kvctl, so only one may exist at a time.
@@ -49,7 +49,7 @@ impl ProcessTree {
                  lock is released, because kvctl cannot track them: {error}"
             ));
         }
-        let inherited = find_descendants(&[]);
+        let inherited = find_descendants([getpid()].into(), &[]);
         Ok(ProcessTree {
             command: Pid::from_child(&command.spawn()?),
             status: None,
@@ -58,10 +58,14 @@ impl ProcessTree {
         })
     }
 
+    pub(super) fn command_id(&self) -> Pid {
+        self.command
+    }
+
     /// Returns the IDs of the running processes, parents first. Signalling in this order stops a shell script
     /// before its child exits, so the script cannot start its next line.
     pub(super) fn running_pids(&self) -> Vec<Pid> {
-        let descendants = find_descendants(&self.inherited).into_iter();
+        let descendants = find_descendants([getpid()].into(), &self.inherited).into_iter();
         let others =
             descendants.map(|it| it.id).filter(|id| self.status.is_some() || *id != self.command);
         let command = self.status.is_none().then_some(self.command);
@@ -139,12 +143,12 @@ impl ProcessTree {
     }
 }
 
-/// Returns the running descendants of kvctl, parents first. Omits the `excluded` ones and their descendants.
-fn find_descendants(excluded: &[Process]) -> Vec<Process> {
+/// Returns the running descendants of `parents`, parents first. Omits the `excluded` ones and their
+/// descendants.
+pub(super) fn find_descendants(mut parents: HashSet<Pid>, excluded: &[Process]) -> Vec<Process> {
     let mut others = running_processes();
     others.retain(|(process, _)| !excluded.contains(process));
     let mut descendants = Vec::new();
-    let mut parents = HashSet::from([getpid()]);
     while !parents.is_empty() {
         let children = others.extract_if(.., |(_, parent)| parents.contains(parent));
         let children = Vec::from_iter(children.map(|(process, _)| process));
@@ -156,7 +160,7 @@ fn find_descendants(excluded: &[Process]) -> Vec<Process> {
 
 /// Lists the running processes with their parents. The list is empty if `/proc` is missing or belongs to
 /// another PID namespace.
-fn running_processes() -> Vec<(Process, Pid)> {
+pub(super) fn running_processes() -> Vec<(Process, Pid)> {
     let Some(procfs) = kvd_os::procfs() else {
         return Vec::new();
     };

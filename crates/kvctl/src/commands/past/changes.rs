@@ -11,7 +11,7 @@ use kvd_viewer::Viewer;
 use serde_json::json;
 use similar::TextDiff;
 
-use super::from_backup::{Backup, ClusterConnection, FROM_BACKUP_FLAG_HINT};
+use super::from_backup::{Backup, ClusterConnection};
 use super::hunks::diff_hunks;
 use super::replay::{read_matching_events, revision_of};
 use super::times::{EventTimes, describe_server_choice, resolve_diff_start, resolve_revision};
@@ -385,11 +385,10 @@ pub(crate) async fn diff(globals: &Globals, args: &DiffArgs, to: &mut Streams<'_
         }
         write_change(change, with_values.then_some(&viewer), to)?;
     }
-    if let Some(remark) = remark {
-        notify(to, &format!("{remark}\n{}", FROM_BACKUP_FLAG_HINT.trim_end()))?;
-    }
     let summary = summarize_changes(&difference.changes);
-    notify(to, &format!("{summary} from revision {} to {}", difference.from, difference.to))
+    notify(to, &format!("{summary} from revision {} to {}", difference.from, difference.to))?;
+    remark
+        .map_or(Ok(()), |remark| Err(Failure { is_before_history: true, ..Failure::error(remark) }))
 }
 
 /// Returns what happened to the key: `added`, `removed` or `changed`.

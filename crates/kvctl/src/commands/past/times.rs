@@ -300,7 +300,7 @@ pub(crate) async fn resolve_diff_start(
         }
     };
     let remark = format!(
-        "{text}: {TIME_BEFORE_HISTORY_MESSAGE}, so these are the changes since the oldest {name}."
+        "{text}: {TIME_BEFORE_HISTORY_MESSAGE}, so these are only the changes since the oldest {name}"
     );
     Ok((first, Some(remark)))
 }
