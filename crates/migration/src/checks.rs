@@ -8,6 +8,7 @@
 //! | `old_cluster` | the source cluster answers, and no divergence is known | checked |
 //! | `old_alarms` | the source has no alarm, and is below its quota | checked |
 //! | `lag` | the copy lags only slightly behind the source | |
+//! | `v2_keys` | the source shows no keys of the v2 API, which are not copied | |
 //! | `history` | both histories are equal | |
 //! | `direct_writes` | no client has written directly to the source for a while | |
 //! | `direct_leases` | no client has renewed a lease directly at the source for a while | |
@@ -27,6 +28,7 @@ use kvd_base::tasks;
 use kvd_client::Client;
 use kvd_member::cluster::members;
 use kvd_state::error::{Error, Result};
+use serde::Deserialize;
 use tokio::time::sleep;
 
 use crate::compare::compare;
@@ -172,6 +174,7 @@ async fn run_skippable_checks(
 ) -> Result<()> {
     let quiet_for = quiet_for_ms.map_or(CUTOVER_QUIET_PERIOD, Duration::from_millis);
     on_result(check_lag(migration, &source.client).await)?;
+    on_result(check_v2_keys(source).await)?;
     let direct_write_check = async {
         sleep(direct_writes::OBSERVATION_TIME_MIN).await;
         check_direct_writes(migration, source, start_revision, quiet_for).await
@@ -296,6 +299,34 @@ async fn check_lag(migration: &Migration, client: &Client) -> Condition {
             .then(|| format!("the copy is {revisions_behind} revisions behind the source cluster")))
     };
     to_condition(CutoverCheck::Lag, measurement.await, "try again later")
+}
+
+/// The part of a response from `/v2/keys/` that lists the root directory.
+#[derive(Deserialize)]
+struct V2Listing {
+    node: V2Directory,
+}
+
+#[derive(Deserialize)]
+struct V2Directory {
+    #[serde(default)]
+    nodes: Vec<serde::de::IgnoredAny>,
+}
+
+/// Asks every member, because each has its own `--enable-v2`. An error passes: most sources have no v2 API.
+async fn check_v2_keys(source: &SourceCluster) -> Condition {
+    let requests = source.members.iter().map(|member| async move {
+        let page = member.with_timeout(RESPONSE_TIMEOUT).fetch("/v2/keys/").await.ok()?;
+        let listing: V2Listing = serde_json::from_str(&page).ok()?;
+        if listing.node.nodes.is_empty() { None } else { member.endpoints().next() }
+    });
+    let endpoint = tasks::join_all(requests).await.into_iter().flatten().next();
+    let cause = endpoint.map(|endpoint| {
+        format!("the source cluster has keys of the v2 API, which are not copied (see /v2/keys/ at {endpoint})")
+    });
+    let remedy = "save them and delete them there, including their directories, or use --force to leave them \
+        behind";
+    Condition::from_problem(CutoverCheck::V2Keys, cause, remedy)
 }
 
 async fn check_history(migration: &Migration, source: &SourceCluster) -> Condition {

@@ -19,7 +19,7 @@ use prost::Message;
 use tokio::time::sleep;
 
 use crate::Migration;
-use crate::copy::{download, snapshot};
+use crate::copy::{download, snapshot, users};
 use crate::divergence;
 use crate::forwarding::local_state::LocalState;
 use crate::histories::{self, History, HistoryMatch};
@@ -55,7 +55,7 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 }
 
 /// Compares the whole history with the source cluster's. A difference is recorded permanently as a
-/// divergence.
+/// divergence. Also copies the snapshot's users, because etcd 3.4 reveals a new password in no other way.
 ///
 /// Fails with the revisions that differ, or the reason why nothing can be compared.
 pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Result<()> {
@@ -70,14 +70,14 @@ pub(crate) async fn compare(migration: &Migration, source: &SourceCluster) -> Re
     for _ in 0..ATTEMPTS_MAX {
         let store = migration.member.store.clone();
         let local_state = Arc::clone(&migration.local_state);
-        let verdict = download::read(migration, client, move |file| {
-            compare_snapshot_with_store(file, &store, &local_state)
+        let (verdict, source_users) = download::read(migration, client, move |file| {
+            Ok((compare_snapshot_with_store(file, &store, &local_state)?, users::read(file)?))
         })
         .await?;
         forget_largest_txn_if_nested(migration, client).await;
         match verdict {
-            HistoryMatch::Incomparable => {}
-            HistoryMatch::Equal => return Ok(()),
+            HistoryMatch::Incomparable => users::adopt_if_newer(migration, source_users).await?,
+            HistoryMatch::Equal => return users::adopt_if_newer(migration, source_users).await,
             HistoryMatch::Differ { after, until } => {
                 let evidence = format!(
                     "the copy differs from the source cluster between the revisions {after} and {until}: {}",

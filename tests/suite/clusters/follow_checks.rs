@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Output;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, Op, PutOptions, Txn};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
@@ -19,7 +19,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::follow::{TAKE_OVER, client, options, revision};
+use super::follow::{TAKE_OVER, client, options, revision, status_text};
 
 /// Starts one member that follows `endpoints`, and waits for its copy.
 pub(super) async fn follower(endpoints: &str, arguments: &[&str]) -> Result<Cluster> {
@@ -118,7 +118,7 @@ async fn a_write_above_the_limit_of_the_new_cluster_is_named() -> Result<()> {
         reason.contains("bytes to stored/") && reason.contains("--max-request-bytes"),
         "{reason}"
     );
-    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+    let status = status_text(&cluster, &[])?;
     ensure!(status.contains("s ago, to stored/"), "{status}");
 
     // The history no longer has this one.
@@ -186,7 +186,7 @@ async fn a_foreign_endpoint_is_skipped_and_reported_without_a_login_there() -> R
     }
     ensure!(revision(&client(&source)?).await? == 21);
     let report = format!("{} belongs to another cluster", foreign.members[0].client_url());
-    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+    let status = status_text(&cluster, &[])?;
     ensure!(status.contains(&report), "{status}");
     ensure!(cluster.members[0].metric("kvd_follow_trouble")? == 1.0);
     Ok(())
@@ -207,7 +207,7 @@ async fn a_standby_of_a_fenced_cluster_is_not_ready(program: Option<&Path>) -> R
     wait::until("the cause", DEADLINE, || async {
         let reply = ready()?;
         ensure!(reply.status == 503, "{reply:?}");
-        let status = Kvctl::of_cluster(&standby)?.succeed(&["follow", "status"])?;
+        let status = status_text(&standby, &[])?;
         ensure!(status.contains("the source cluster is fenced"), "{status}");
         Ok(())
     })
@@ -260,4 +260,22 @@ async fn a_source_cluster_with_another_history_is_noticed_when_it_is_ahead() -> 
         Ok(())
     })
     .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcd"]
+async fn v2_keys_at_the_source_stop_the_cutover_until_they_are_gone() -> Result<()> {
+    // etcd 3.6, which `KVD_ETCD_BIN` may name, has no v2 API.
+    let etcd = kvd_tests::programs::installed(&["etcd"]).context("etcd is not installed")?;
+    let source = Cluster::start_program(Some(&etcd), 1, &["--enable-v2=true"]).await?;
+    let address = source.members[0].client_address();
+    ensure!(http::form(&address, "PUT", "/v2/keys/a", "value=1")?.status == 201);
+    let cluster = follower(&source.members[0].client_url(), &[]).await?;
+    let kvctl = Kvctl::of_cluster(&cluster)?;
+    let reason = refusal(kvctl.output(TAKE_OVER)?)?;
+    ensure!(reason.contains("keys of the v2 API") && reason.contains("--force"), "{reason}");
+    kvctl.succeed("follow take-over --force")?;
+    kvctl.succeed("follow give-back")?;
+    ensure!(http::request(&address, "DELETE", "/v2/keys/a", "")?.status == 200);
+    wait::until("the cutover", DEADLINE, || async { kvctl.succeed(TAKE_OVER) }).await.map(drop)
 }

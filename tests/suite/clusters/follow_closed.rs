@@ -11,7 +11,7 @@ use kvd_tests::kvctl::Kvctl;
 use kvd_tests::test_on_kvd_and_etcd;
 use kvd_tests::wait::{self, DEADLINE};
 
-use super::follow::{client, follow, wait_phase};
+use super::follow::{client, follow, status_text, wait_phase};
 
 pub(super) fn root(cluster: &Cluster) -> Result<Client> {
     Ok(Client::builder(cluster.client_urls()).user("root", "secret").build()?)
@@ -83,8 +83,7 @@ async fn only_probes_and_the_status_answer_during_the_first_copy() -> Result<()>
         let reply = http::get(&address, path)?;
         ensure!(reply.status == status, "{path}: {reply:?}");
     }
-    let status =
-        Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status", "--user=root:secret"])?;
+    let status = status_text(&cluster, &["--user=root:secret"])?;
     ensure!(status.starts_with("copying"), "{status}");
     cluster.members[0].terminate(DEADLINE).await?;
     let refusal = format!("{:?}", super::follow_last_copy::save_offline(&cluster));
@@ -101,7 +100,7 @@ async fn a_copy_closes_until_it_gets_an_account(program: Option<&Path>) -> Resul
     turn_authentication_on(&source).await?;
     wait_closed(&cluster).await?;
     ensure!(tokio::time::timeout(DEADLINE, watch.next()).await?.is_err());
-    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+    let status = status_text(&cluster, &[])?;
     ensure!(status.starts_with("following"), "{status}");
 
     // The log keeps it closed, also if the source cluster is gone after a restart.
@@ -169,7 +168,7 @@ async fn a_copy_whose_account_is_refused_closes_until_the_password_file_is_right
     let (source, cluster) = with_users(None).await?;
     root(&source)?.user_change_password("root", "rotated").await?;
     wait_for_alice(&cluster, false).await?;
-    let status = Kvctl::of_cluster(&cluster)?.succeed(&["follow", "status"])?;
+    let status = status_text(&cluster, &[])?;
     ensure!(status.contains("clients are refused"), "{status}");
     let page = http::get(&cluster.members[0].client_address(), "/v1/autopilot")?.json()?;
     ensure!(page["healthy"] == false, "{page}");
@@ -201,5 +200,26 @@ async fn a_right_that_is_revoked_at_the_source_ends_in_the_copy(
     root(&source)?.role_revoke_permission("reader", "secret".into(), "".into()).await?;
     wait_for_alice(&cluster, false).await?;
     root(&cluster)?.value("secret").await?;
+    Ok(())
+}
+
+test_on_kvd_and_etcd!(a_password_that_is_changed_at_the_source_ends_with_the_next_comparison);
+async fn a_password_that_is_changed_at_the_source_ends_with_the_next_comparison(
+    program: Option<&Path>,
+) -> Result<()> {
+    let (source, cluster) = with_users(program).await?;
+    root(&source)?.user_change_password("alice", "second").await?;
+    // The check runs the same comparison as the leader does periodically.
+    root(&cluster)?.with_timeout(DEADLINE).check_follow(std::time::Duration::ZERO).await?;
+    // After a promotion, only the copied password can apply.
+    drop(source);
+    wait::until("the promotion", DEADLINE, || async {
+        Kvctl::of_cluster(&cluster)?
+            .succeed("follow take-over --old-cluster-lost --user=root:secret")
+    })
+    .await?;
+    let anybody = client(&cluster)?;
+    ensure!(anybody.authenticate("alice", "first").await.is_err());
+    anybody.authenticate("alice", "second").await?;
     Ok(())
 }

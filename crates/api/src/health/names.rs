@@ -92,6 +92,7 @@ names! {
         Phase => "phase",
         RequestSize => "request_size",
         Room => "room",
+        V2Keys => "v2_keys",
     }
 }
 

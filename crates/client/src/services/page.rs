@@ -118,8 +118,12 @@ impl Client {
         }
     }
 
-    /// Fetches a page from the first endpoint over HTTP/1.
-    pub(crate) async fn fetch(&self, path: &str) -> Result<String> {
+    /// Fetches a page from the first endpoint over HTTP/1 and without a token. Without TLS, etcd serves its
+    /// pages only in this way.
+    ///
+    /// Fails with [`Error::DeadlineExceeded`], or with [`Error::ConnectionLost`], which includes every status
+    /// other than 200.
+    pub async fn fetch(&self, path: &str) -> Result<String> {
         let balancer = self.balancer();
         let route = balancer.first();
         let asking = ask(route, path, self.dial_timeout());

@@ -145,7 +145,7 @@ pub(crate) async fn sync(migration: &Migration, source: &SourceCluster) -> Resul
 }
 
 /// Compares users, roles and permissions by listing them, because etcd 3.4 does not report an auth revision.
-/// Password changes go unnoticed.
+/// Password changes go unnoticed until the next [comparison](crate::compare).
 async fn have_same_permissions(migration: &Migration, client: &Client) -> Result<bool> {
     let auth_view = Arc::clone(&migration.member.auth.view());
     let users = client.user_list().await.map_err(source_error)?.users;
@@ -266,6 +266,19 @@ pub(crate) async fn copy(migration: &Migration, client: &Client) -> Result<bool>
         "copying users and roles again from the source cluster"
     );
     propose_step(migration, Step::Users(users)).await
+}
+
+/// Copies the `users` of a snapshot that was downloaded for another purpose, if they have changed. A locked
+/// copy is left to [`sync`], because the snapshot may be older than the cause of the lock.
+pub(crate) async fn adopt_if_newer(migration: &Migration, users: FollowUsers) -> Result<()> {
+    if !is_locked(migration) && users.revision > migration.member.auth.view().revision() {
+        tracing::info!(
+            revision = users.revision,
+            "copying changed users from the source's snapshot"
+        );
+        propose_step(migration, Step::Users(users)).await?;
+    }
+    Ok(())
 }
 
 /// Gives the leader a moment to copy users and roles that have just changed in the source cluster.
