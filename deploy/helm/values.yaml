@@ -49,7 +49,8 @@ auth:
   # roles: []
   # quotas: []
   # limits: []
-  # prune: false
+  # If prune is unset, an upgrade that drops a user is refused.
+  # prune: true
   # false leaves out the hook that makes `helm rollback` run the Job again.
   # rollbackHook: true
 
@@ -73,8 +74,9 @@ service:
 # pdb:
 #   create: true
 #   maxUnavailable: 1
+# If clients must authenticate, set enabled to true or false, unless peer TLS has an allowed name.
 # networkPolicy:
-#   enabled: false
+#   enabled: true
 #   extraEgress: []
 
 # These apply to the members and the jobs.

@@ -12,6 +12,7 @@ data-dir: /var/lib/kvd
 initial-cluster: kvd1=http://10.0.0.1:2380,kvd2=http://10.0.0.2:2380,kvd3=http://10.0.0.3:2380
 initial-cluster-token: my-cluster
 quota-backend-bytes: auto
+auto-compaction-retention: 1h
 
 # Any host that can reach these addresses can read and write all data. For a configuration with TLS and users,
 # see docs/tls.md.

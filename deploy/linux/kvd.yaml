@@ -12,3 +12,6 @@ advertise-client-urls: http://127.0.0.1:2379
 listen-peer-urls: http://127.0.0.1:2380
 initial-advertise-peer-urls: http://127.0.0.1:2380
 initial-cluster: kvd1=http://127.0.0.1:2380
+
+# How much history to keep. Without compaction, old revisions fill the store.
+auto-compaction-retention: 1h

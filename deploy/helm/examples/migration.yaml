@@ -11,3 +11,6 @@ follow:
 auth:
   rbac:
     existingSecret: kvd-root
+# No login applies on the peer port, so close it to other pods. The network plugin must enforce policies.
+networkPolicy:
+  enabled: true

@@ -1,7 +1,7 @@
 {{/*
 Prints what an upgrade must keep from the running release, as JSON, and refuses changes that would lose its data.
 
-  annotations   choices made at the installation, which are stored on the headless Service
+  annotations   choices made at the installation, and the listed users, which are stored on the headless Service
   configMaps    the ConfigMaps of charts up to 0.2.0, by name, which stored those choices
   isOffline     true under `helm template`, which sees no running release
 */}}
@@ -60,7 +60,36 @@ Prints what an upgrade must keep from the running release, as JSON, and refuses 
   {{- with ($values.storage).quota }}
     {{- $_ := set $choices "kvd/auto-quota" (eq . "auto" | toString) }}
   {{- end }}
+  {{- with $values.authFile.users }}
+    {{- $names := list }}
+    {{- range . }}{{ $names = append $names .name }}{{ end }}
+    {{- $_ := set $choices "kvd/users" (toJson $names) }}
+  {{- end }}
   {{- dict "annotations" $choices "configMaps" $configMaps "isOffline" $isOffline | toJson }}
+{{- end }}
+
+{{/*
+Prints the users that the running release has listed, but that the values omit. Takes VALUES.
+
+The headless Service has the last list, because a Job may have been deleted. The Jobs add the list of a failed upgrade, and
+that of 0.11.0. With rollbackHook=false, Helm may lack the permission to list them.
+*/}}
+{{- define "kvd.droppedUsers" }}
+  {{- $values := . }}
+  {{- $service := lookup "v1" "Service" $values.namespace $values.fullname }}
+  {{- $names := dig "metadata" "annotations" "kvd/users" "[]" $service | fromJsonArray }}
+  {{- $hasLogin := contains "KVD_ROOT_PASSWORD" (lookup "apps/v1" "StatefulSet" $values.namespace $values.fullname | toJson) }}
+  {{- if and $hasLogin (ne (toString ($values.auth).rollbackHook) "false") }}
+    {{- range (lookup "batch/v1" "Job" $values.namespace "").items }}
+      {{- if eq (dig "labels" "app" "" .metadata) (print $values.fullname "-auth") }}
+        {{- range (dig "template" "metadata" "annotations" "kvd/auth.yaml" "{}" .spec | fromJson).users }}
+          {{- $names = append $names .name }}
+        {{- end }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+  {{- range $values.authFile.users }}{{ $names = without $names .name }}{{ end }}
+  {{- range $index, $name := uniq $names }}{{ if $index }}, {{ end }}{{ quote $name }}{{ end }}
 {{- end }}
 
 {{/*

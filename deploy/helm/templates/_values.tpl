@@ -105,6 +105,14 @@ The defaults are here and not in values.yaml, where they would hide the older na
     {{- $_ := set $values "peerName" (print $name "-peer") }}
   {{- end }}
 
+  {{- /* isPeerPortExposed is true if the peer port lets clients bypass their authentication, unless a policy closes it. */}}
+  {{- $clientSecurity := merge dict (get $values.config "client-transport-security" | default dict) $values.config }}
+  {{- $hasOwnMtls := or (eq (get $clientSecurity "client-cert-auth" | toString) "true") (get $clientSecurity "trusted-ca-file") }}
+  {{- $copiesUsers := and $values.follow.endpoints $values.follow.existingSecret }}
+  {{- $mustAuthenticate := or $values.rootSecret $values.clientMtls $hasOwnMtls $copiesUsers }}
+  {{- $isPeerPortClosed := and (ne $values.peerTls "off") (or $values.peerName $values.hasOwnPeerName) }}
+  {{- $_ := set $values "isPeerPortExposed" (not (or (not $mustAuthenticate) $isPeerPortClosed)) }}
+
   {{- $backupUrl := $values.backupTo | default $values.restoreFrom | default "" }}
   {{- if hasPrefix "file://" $backupUrl }}
     {{- $_ := set $values "backupPath" (trimPrefix "file://" $backupUrl) }}

@@ -18,6 +18,19 @@
   {{- $errors = append $errors "networkPolicy needs networkPolicy.enabled: unlike in Bitnami's chart, the policies are off by default" }}
 {{- end }}
 
+{{- if and $values.isPeerPortExposed (not (kindIs "bool" $values.networkPolicy.enabled)) }}
+  {{- $bypass := ternary "any pod" "any certificate from the peers' CA" (eq $values.peerTls "off") }}
+  {{- $tlsChoice := "set config.peer-cert-allowed-cn to the common name of your peer certificate (etcd-peer with make-certs.sh)" }}
+  {{- if eq $values.peerTls "off" }}
+    {{- $tlsChoice = print "in a new release only, set peerTls=cert-manager, or peerTls=secrets and " (trimPrefix "set " $tlsChoice) }}
+  {{- end }}
+  {{- $errors = append $errors (join "\n" (list
+    (printf "clients must authenticate, but %s could read and write all data through the peer port, 2380. Choose one:" $bypass)
+    (print "- peer TLS with an allowed name: " $tlsChoice)
+    "- networkPolicy.enabled=true, if your network plugin enforces policies. Policies add up, and the chart's admit every client to port 2379"
+    "- networkPolicy.enabled=false, if your own policy closes that port, or if you accept the risk")) }}
+{{- end }}
+
 {{- $replacements := dict
   "auto-compaction-mode" "autoCompactionMode"
   "auto-compaction-retention" "autoCompactionRetention"
@@ -70,6 +83,13 @@
 {{- range $kind, $entries := pick $auth "users" "roles" "quotas" "limits" }}
   {{- if and $auth.prune (kindIs "invalid" $entries) }}
     {{- $errors = append $errors (printf "auth.%s has no value, so auth.prune would ignore it: write `%s: []` to delete all %s, or remove the key to keep them. If --reuse-values brings the key back, run `helm get values RELEASE -o yaml >v.yaml`, remove it from that file, and upgrade with `-f v.yaml` instead of --reuse-values" $kind $kind $kind) }}
+  {{- end }}
+{{- end }}
+{{- if and $values.enabled (not (kindIs "bool" $auth.prune)) }}
+  {{- with include "kvd.droppedUsers" $values }}
+    {{- $errors = append $errors (printf (cat "auth.users no longer lists %s, who would keep access. Set auth.prune=true to delete"
+      "whatever the lists omit, including users and roles that were made by hand (without any user, also write `users: []`)."
+      "Or set auth.prune=false to keep them all, and delete single users with kvctl user delete") .) }}
   {{- end }}
 {{- end }}
 {{- with $values.authFile }}

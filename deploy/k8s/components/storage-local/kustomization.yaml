@@ -6,3 +6,11 @@ patches:
       kind: StorageClass
       name: ssd
     path: class.yaml
+  # Outside a cloud, no annotation keeps a load balancer private.
+  - target:
+      kind: Service
+      name: etcd-client
+    patch: |
+      - op: replace
+        path: /spec/type
+        value: ClusterIP

@@ -60,7 +60,8 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/run/etcd
-          # The document's command line, untouched but for the name of the program.
+          # The document's command line, but for the name of the program and the compaction, which v2 clients
+          # cannot request.
           command:
             - /bin/sh
             - -c
@@ -73,6 +74,7 @@ spec:
                 --initial-cluster-token etcd-cluster-1 \
                 --initial-cluster etcd-0=http://etcd-0.etcd:2380,etcd-1=http://etcd-1.etcd:2380,etcd-2=http://etcd-2.etcd:2380 \
                 --initial-cluster-state new \
+                --auto-compaction-retention 1h \
                 --data-dir /var/run/etcd/default.etcd
   volumeClaimTemplates:
     # Without apiVersion and kind, Argo CD reports a difference after a server-side apply.

@@ -1,5 +1,5 @@
-# TLS everywhere, Secrets by components/tls/make-certs.sh. Add the peer-name component to keep clients off the peer port.
-# It is not included, because it would cut off members whose certificates have another name.
+# TLS everywhere, Secrets by components/tls/make-certs.sh. Only certificates with the common name etcd-peer may
+# use the peer port.
 # Requires Google Cloud's disk driver. Elsewhere, add the components to any-cluster: see ../../README.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
@@ -8,3 +8,4 @@ resources:
   - ../../base
 components:
   - ../../components/tls
+  - ../../components/peer-name

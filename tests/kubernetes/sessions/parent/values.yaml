@@ -9,6 +9,7 @@ etcd:
   auth:
     rbac: {create: true, rootPassword: "se:cr et"}
     tls: {enabled: false, existingSecret: "", verify: true}
+  networkPolicy: {enabled: true}
   containerSecurityContext: {enabled: false}
   autoCompactionMode: periodic
   autoCompactionRetention: 1h
