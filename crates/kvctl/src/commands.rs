@@ -41,7 +41,7 @@ mod transfer;
 
 use cluster::{alarm, autopilot, backup, endpoint, maintenance, member, migration, upgrade};
 pub(crate) use completion::run_completion_if_requested;
-pub(crate) use keys::watchdog::run_watchdog_if_requested;
+pub(crate) use keys::lock::watchdog::run_watchdog_if_requested;
 use keys::{copy, edit, elect, find, kv, lease, lock, mirror, tree, txn, watch};
 use limits::{limit, quota};
 use session::Session;

@@ -6,6 +6,9 @@
 //!
 //! Source: etcd `etcdctl/ctlv3/command/lock_command.go`.
 
+mod process_tree;
+pub(crate) mod watchdog;
+
 use std::ffi::OsString;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::unix::process::ExitStatusExt as _;
@@ -17,9 +20,9 @@ use kvd_client::{Client, Error, GetOptions, Mutex, Session as Lease, SortOrder, 
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
+use self::process_tree::ProcessTree;
+use self::watchdog::Watchdog;
 use super::ownership;
-use super::process_tree::{self, ProcessTree};
-use super::watchdog::Watchdog;
 use crate::args::{Globals, LockArgs};
 use crate::commands::child::{self, SignalListener};
 use crate::commands::outage::notify;
