@@ -1,5 +1,6 @@
 //! The sending side of the transport: a [`Peer`] for each member.
 
+mod addresses;
 pub(crate) mod link;
 pub(super) mod preconnect;
 mod processes;
@@ -479,15 +480,6 @@ impl Peer {
                     channel.disconnect();
                 }
             }
-        }
-    }
-
-    /// Remembers the source address of a call from this peer, as one more address to dial. Ignored while the
-    /// peer is reachable, because a caller at another address could then only be a second copy of that
-    /// member.
-    pub(crate) fn note_caller(&self, address: SocketAddr) {
-        if !self.is_connected() {
-            self.addresses.lock().caller = Some(address.ip().to_canonical());
         }
     }
 

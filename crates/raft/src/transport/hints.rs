@@ -4,8 +4,12 @@
 //!
 //! 1. the *verified* address, at which the peer last accepted a probe;
 //! 2. the addresses that the name resolves to;
-//! 3. the address from which the peer called while it was unreachable. That may be a proxy's address, so only
-//!    the control connection, which carries the probes, tries it.
+//! 3. the addresses that other members have verified, and list in their replies to probes. Two restarted pods
+//!    find each other this way, although DNS tells each the other's old address;
+//! 4. the address from which the peer called, which may be a proxy's.
+//!
+//! The last two are kept only while the peer is unreachable. Only the control connection tries them, because
+//! its probes show whether the right member is there. TLS always checks the name in the URL.
 //!
 //! Another process may have taken over any of these addresses. So if an address accepted the last control
 //! connection but no probe, the next control connection tries it last. URLs with an IP address get no hints.
@@ -23,14 +27,21 @@ pub(crate) struct PeerAddresses {
     /// The `host:port` and IP address of the latest connection for heartbeats and probes. Cleared once a
     /// successful probe shows that the right peer is at that address.
     unverified: Option<(String, SocketAddr)>,
+    /// The addresses at which other members reach the peer.
+    pub(super) reported: Vec<IpAddr>,
     pub(super) caller: Option<IpAddr>,
 }
 
 impl PeerAddresses {
+    pub(super) fn verified_ip(&self) -> Option<IpAddr> {
+        Some(self.verified.as_ref()?.1.ip())
+    }
+
     /// After a successful probe, remembers the address of the connection that carried it as the peer's
     /// verified address. Returns that address if it differs from the previous one, which means that the peer
     /// has moved.
     pub(super) fn mark_verified(&mut self) -> Option<SocketAddr> {
+        self.reported.clear();
         self.caller = None;
         let (name, address) = self.unverified.take()?;
         let (_, before) = self.verified.replace((name, address))?;
@@ -63,10 +74,14 @@ impl Hints {
         self.is_for_probes.then_some(address)
     }
 
-    /// Returns and forgets the address from which the peer last called this member. It may be a proxy's
-    /// address, so only the channel that carries the probes gets it.
-    pub(super) fn take_caller(&self) -> Option<IpAddr> {
-        self.peer.lock().caller.take_if(|_| self.is_for_probes)
+    /// Returns the addresses that other members report, and then the one from which the peer last called,
+    /// which it forgets. Returns none unless this channel carries the probes.
+    pub(super) fn take_candidates(&self) -> Vec<IpAddr> {
+        if !self.is_for_probes {
+            return Vec::new();
+        }
+        let peer = &mut *self.peer.lock();
+        peer.reported.iter().copied().chain(peer.caller.take()).collect()
     }
 
     pub(super) fn note_connection(&self, name: &str, address: SocketAddr) {
@@ -116,5 +131,42 @@ mod tests {
         assert_eq!(dial(false).await, new);
         drop(moved);
         assert_eq!(dial(false).await, stale);
+    }
+
+    #[tokio::test]
+    async fn only_probes_try_a_reported_address_and_they_try_it_between_dns_and_the_caller() {
+        let named = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let port = named.local_addr().expect("bound").port();
+        let [reported, caller] = [2, 3].map(|host| IpAddr::from([127, 0, 0, host]));
+        let at_reported = TcpListener::bind((reported, port)).await.expect("bind");
+        let _at_caller = TcpListener::bind((caller, port)).await.expect("bind");
+        let dial = async |is_for_probes| {
+            let peer = PeerAddresses {
+                reported: vec![reported],
+                caller: Some(caller),
+                ..PeerAddresses::default()
+            };
+            let hints = Hints::new(&Arc::new(Mutex::new(peer)), is_for_probes);
+            let urls = vec![format!("http://localhost:{port}")];
+            PlainDialer.dial_with(MemberId(1), urls, hints.clone()).await.ok()?;
+            Some(hints.connected()?.ip())
+        };
+        assert_eq!(dial(true).await, Some(IpAddr::from([127, 0, 0, 1])));
+        drop(named);
+        assert_eq!(dial(true).await, Some(reported));
+        assert_eq!(dial(false).await, None);
+        drop(at_reported);
+        assert_eq!(dial(true).await, Some(caller));
+    }
+
+    #[tokio::test]
+    async fn a_refusal_at_a_reported_address_does_not_look_like_an_exit() {
+        let reported = vec![IpAddr::from([127, 0, 0, 2])];
+        let peer = PeerAddresses { reported, ..PeerAddresses::default() };
+        let hints = Hints::new(&Arc::new(Mutex::new(peer)), true);
+        // The empty label makes the lookup fail without a name server.
+        let urls = vec!["http://no..name:1".to_owned()];
+        let error = PlainDialer.dial_with(MemberId(1), urls, hints).await.err().expect("an error");
+        assert_ne!(error.kind(), std::io::ErrorKind::ConnectionRefused, "{error}");
     }
 }

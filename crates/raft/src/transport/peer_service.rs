@@ -302,6 +302,7 @@ impl Peer for PeerService {
             unreachable: unreachable.iter().map(|id| id.0).collect(),
             lag_ms: Some(self.context.lag.total().as_millis() as u64),
             disk_hangs: self.context.hung_call().is_some(),
+            peer_addresses: self.context.peers.verified_addresses(address),
             is_unfit_to_lead: !self.context.may_lead(&self.context.status.borrow()),
         }))
     }

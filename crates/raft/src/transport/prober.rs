@@ -8,6 +8,7 @@
 //!   removes it;
 //! - a member whose disk was emptied or reverted ([`loss`]);
 //! - [`preconnect`], which opens the other connections to a peer that responds;
+//! - the search for a peer whose address has changed ([`hints`](crate::transport::hints));
 //! - the measurement of the [round trip](crate::transport::round_trip);
 //! - the report on each [link](crate::transport::client::link);
 //! - a leader that checks its [quorum](crate::election::quorum).
@@ -162,6 +163,7 @@ fn probe_timeout(context: &NodeContext) -> Duration {
 /// Probes a peer on the connection for heartbeats. Returns true if it responded, and its version of kvd
 /// supports the cluster's protocol level.
 async fn probe(context: &Arc<NodeContext>, peer: &Peer) -> bool {
+    context.peers.collect_reported_addresses(peer);
     let started = Instant::now();
     let outcome = timeout(probe_timeout(context), peer.probe(context.process)).await;
     let refusal = match &outcome {

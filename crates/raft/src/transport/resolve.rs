@@ -152,9 +152,13 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
         last = error;
         Vec::new()
     });
-    let caller = hints.take_caller().map(|ip| SocketAddr::new(ip, port));
-    let hinted = caller.iter().chain(&verified).filter(|it| !named.contains(it));
-    let mut addresses = VecDeque::from_iter(named.iter().chain(hinted).copied());
+    let mut addresses = VecDeque::from(named.clone());
+    let candidates = hints.take_candidates().into_iter().map(|ip| SocketAddr::new(ip, port));
+    for address in candidates.chain(verified) {
+        if !addresses.contains(&address) {
+            addresses.push_back(address);
+        }
+    }
     addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
     addresses.make_contiguous().sort_by_key(|it| Some(*it) == suspect);
     loop {
