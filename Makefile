@@ -11,7 +11,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs incidents volumes proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable older oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs incidents volumes proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 build: ## Build kvd and kvctl in target/release (the default)
 	$(CARGO) build --release -p kvd -p kvctl
@@ -299,12 +299,6 @@ aarch64: ## Test the aarch64 programs under emulation
 portable: ## Check the programs for macOS
 	tests/ports/portable
 
-# The tests that need the programs of 0.1.0, which this builds from the git history.
-older: ## Run the tests that need kvd 0.1.0
-	$(CARGO) test --workspace --no-run
-	older=$$(.ci/released --older) && KVD_OLDER="$$older" KVD_ONLY_NEED=KVD_OLDER \
-		$(CARGO) test --workspace $(RUNNER) --tests --no-fail-fast
-
 # Checks the programs with the oldest supported compiler. Requires micromamba.
 oldest-rust: ## Check the programs with the oldest supported Rust
 	bash -ec 'source tests/ports/toolchain.sh; cross_cargo check --profile quick -p kvd -p kvctl -p kvutl'
@@ -316,7 +310,7 @@ try-packages: ## Install, upgrade and remove the packages
 
 # The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
 # Set NIGHTLY to run only some of them.
-NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model older oldest-rust try-packages \
+NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model oldest-rust try-packages \
 	slow-clusters hogs proxies incidents growth year planted aarch64 portable machine
 # Only `test` gets these counts, because they would take too long under emulation.
 NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3 \

@@ -140,14 +140,12 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        target: [planted, aarch64, portable, older, oldest-rust]
+        target: [planted, aarch64, portable, oldest-rust]
     runs-on: ubuntu-24.04
     timeout-minutes: 240
     steps:
       - uses: actions/checkout@v4
         with:
-          # `make older` builds 0.1.0 from the history.
-          fetch-depth: 0
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal

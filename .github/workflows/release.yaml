@@ -26,22 +26,6 @@ jobs:
     needs: check
     uses: ./.github/workflows/ci.yaml
 
-  older:
-    needs: check
-    runs-on: ubuntu-24.04
-    timeout-minutes: 120
-    env:
-      # The same as in ci.yaml.
-      RUSTUP_TOOLCHAIN: 1.95.0
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          # `make older` builds 0.1.0 from the history.
-          fetch-depth: 0
-          persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: make older
-
   # Builds with the oldest supported Rust.
   build:
     needs: check
@@ -80,7 +64,7 @@ jobs:
           overwrite: true
 
   publish:
-    needs: [test, older, build]
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

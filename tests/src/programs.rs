@@ -53,8 +53,3 @@ macro_rules! test_on_kvd_and_etcd {
 pub fn released() -> Result<PathBuf> {
     folder("KVD_RELEASED")
 }
-
-/// Returns the folder with the programs of 0.1.0, which has format 2 and protocol level 0.
-pub fn older() -> Result<PathBuf> {
-    folder("KVD_OLDER")
-}

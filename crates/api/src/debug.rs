@@ -126,7 +126,7 @@ impl fmt::Debug for kvdpeerpb::snapshot_part::Part {
             Self::Chunk(chunk) => {
                 f.debug_tuple("Chunk").field(&RedactedSecret(chunk.len())).finish()
             }
-            Self::Crc(crc) => f.debug_tuple("Crc").field(crc).finish(),
+            Self::End(_) => f.write_str("End"),
         }
     }
 }

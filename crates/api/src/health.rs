@@ -8,8 +8,7 @@ mod names;
 use std::path::Path;
 
 pub use self::frozen::{
-    NOT_A_MEMBER_YET, ONLY_SMALL_ANSWERS, PEER_SCHEME_REMEDY, PEER_TLS_REMEDY,
-    UNRELIABLE_LINK_REMEDY, VERIFICATION_OOM_MESSAGE,
+    PEER_SCHEME_REMEDY, PEER_TLS_REMEDY, UNRELIABLE_LINK_REMEDY, VERIFICATION_OOM_MESSAGE,
 };
 pub use self::names::{CheckName, ConditionName, CutoverCheck};
 use crate::pb::etcdserverpb::Member;

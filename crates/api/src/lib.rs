@@ -57,9 +57,9 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// | 8 | the promise that a repeated `Lock` or `Campaign` rewrites its key |
 pub const PROTOCOL_LEVEL: u32 = 8;
 
-/// The value that [`PROTOCOL_LEVEL`] had before it was last raised. An upgraded cluster stays at its old
-/// level until the upgrade is finalized, so that it can be rolled back.
-pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 7;
+/// The [`PROTOCOL_LEVEL`] of the last release, the only one to which a cluster can be rolled back. Every
+/// leader raises its cluster to this level at once. A higher level waits until the upgrade is finalized.
+pub const PREVIOUS_PROTOCOL_LEVEL: u32 = 8;
 
 /// The serialised descriptors of every public service, for reflection and the JSON gateway.
 pub const ETCD_PROTO_DESCRIPTORS: &[u8] =

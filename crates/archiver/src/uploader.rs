@@ -515,7 +515,7 @@ impl Uploader {
     /// state is carried in a `SetClusterVersion` command instead.
     fn set_state_command(&self, state: BackupState) -> Request {
         let request = Request::SetBackupState(state.clone());
-        if self.member.request_level(commands::row(&request).level) {
+        if self.member.has_level(commands::row(&request).level) {
             return request;
         }
         Request::SetClusterVersion(SetClusterVersion {

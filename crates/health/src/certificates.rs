@@ -64,7 +64,7 @@ pub struct FileCertificate {
 
 impl FileCertificate {
     /// Returns true if the certificate is in the file of trusted CAs.
-    pub fn is_trusted_ca(&self) -> bool {
+    fn is_trusted_ca(&self) -> bool {
         self.flag == "trusted-ca-file"
     }
 }

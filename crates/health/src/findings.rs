@@ -49,7 +49,7 @@ pub fn judge(view: &ClusterView) -> Judgement {
     {
         outage.absorb(&links);
     }
-    let conditions = bad_conditions(view, &mut judgement.notes);
+    let conditions = bad_conditions(view);
     let (alarms, mut others): (Vec<&Condition>, Vec<&Condition>) =
         conditions.iter().partition(|it| it.is(ConditionName::Alarms));
     let tls_failures = extract_tls_failures(&mut others, outage.as_mut());
@@ -125,7 +125,7 @@ fn absorb_missing_leaders(cause: &mut Finding, conditions: &mut Vec<&Condition>)
 }
 
 /// Returns the conditions about the slow disks of members that have no leader. Such a disk may be stalling
-/// although its condition does not say so, because kvd 0.10.0 drops the kind of fault when it passes one on.
+/// although its condition does not say so, because a report in JSON omits the kind of fault.
 fn slow_disks_without_leader(view: &ClusterView) -> Vec<&Condition> {
     let leaderless = view
         .members
@@ -194,23 +194,11 @@ fn extract_slow_links(conditions: &mut Vec<&Condition>, view: &ClusterView) -> V
 
 /// Returns the bad conditions of all members.
 ///
-/// Older versions of kvd mistake a peer's slow disk for a slow network, so their verdict only goes to
-/// `notes`. A member in doubt cannot see whether the cluster is serving, so its advice to restore or force a
-/// cluster is replaced while another member is known to be alive, or while the settings explain why none can
-/// be reached.
-fn bad_conditions(view: &ClusterView, notes: &mut Vec<String>) -> Vec<Condition> {
-    let mut conditions = Vec::new();
-    for condition in view.members.iter().flat_map(distinct_faults) {
-        if condition.reported_fault() == Fault::UnconfirmedLink {
-            notes.push(format!(
-                "unconfirmed, because this version of kvd cannot tell a slow link from a peer's slow \
-                 disk: {}",
-                condition.cause
-            ));
-        } else {
-            conditions.push(condition.clone());
-        }
-    }
+/// A member in doubt cannot see whether the cluster is serving, so its advice to restore or force a cluster
+/// is replaced while another member is known to be alive, or while the settings explain why none can be
+/// reached.
+fn bad_conditions(view: &ClusterView) -> Vec<Condition> {
+    let mut conditions: Vec<_> = view.members.iter().flat_map(distinct_faults).cloned().collect();
     if view.has_quorum
         || view.reports_leader()
         || !view.refusals().is_empty()

@@ -97,9 +97,9 @@ pub(crate) fn dropping_large_packets(view: &ClusterView) -> Option<Finding> {
             continue;
         }
         let observers = view.members.iter().filter(|viewed| {
-            viewed.observations().is_some_and(|it| it.gets_only_small_answers_from(id))
+            viewed.observations().is_some_and(|it| it.small_answer_ids.contains(&id))
         });
-        let inspector = target.inspection.caller_with_small_answers().map(escape::line);
+        let inspector = target.inspection.small_answers_to.as_deref().map(escape::line);
         for caller in observers.map(MemberView::name).chain(inspector.map(String::from)) {
             links.insert(BTreeSet::from([caller, target.name()]));
         }

@@ -3,9 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use kvd_api::health::{
-    CheckName, Condition, ConditionName, Fault, ONLY_SMALL_ANSWERS, PEER_TLS_REMEDY,
-};
+use kvd_api::health::{CheckName, Condition, ConditionName, Fault, PEER_TLS_REMEDY};
 use kvd_api::pb::etcdserverpb::{Member, StatusResponse};
 use kvd_api::pb::kvdpb::{Inspection, Observations};
 
@@ -116,7 +114,7 @@ fn a_stall_that_becomes_a_hang() {
 }
 
 #[test]
-fn a_stall_that_an_older_member_has_passed_on() {
+fn a_stall_in_a_report_that_omits_the_kind_of_fault() {
     let mut view = cluster(|id, _, _| (id == 1).then_some(8 * SECOND));
     lose_leader(&mut view.members[0]);
     for condition in &mut view.members[0].inspection.conditions {
@@ -168,16 +166,10 @@ fn failing_tls_is_recognised_by_its_fields_or_by_the_released_text() {
 }
 
 #[test]
-fn dropped_large_packets_are_recognised_by_their_fields_or_by_the_released_text() {
+fn dropped_large_packets() {
     let mut view = cluster(|_, _, _| None);
     observations(&mut view.members[0]).small_answer_ids = vec![3];
     view.members[2].inspection.small_answers_to = Some("m2".to_owned());
-    expect("mtu", &view);
-    let mut view = cluster(|_, _, _| None);
-    observations(&mut view.members[0])
-        .connection_failures
-        .insert(3, format!("{ONLY_SMALL_ANSWERS}m1"));
-    view.members[2].inspection.failure = format!("{ONLY_SMALL_ANSWERS}m2");
     expect("mtu", &view);
 }
 

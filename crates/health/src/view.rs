@@ -52,7 +52,7 @@ pub struct MemberView {
     pub member: Member,
     /// Its status, or the reason why there is none.
     pub presence: Presence,
-    /// Its response. For etcd and older versions, the caller fills in what their metrics tell.
+    /// Its response. For etcd, the caller fills in what its metrics tell.
     pub inspection: Inspection,
     /// The times of the request and of the response, since 1970.
     pub asked: Range<Duration>,
@@ -80,7 +80,7 @@ pub enum Presence {
 impl Presence {
     /// Returns the state of a member that has not answered another member's `inspection`.
     pub fn from_failure(inspection: &Inspection) -> Presence {
-        if inspection.caller_with_small_answers().is_some() {
+        if inspection.small_answers_to.is_some() {
             return Presence::Connected;
         }
         Presence::decode(inspection.failure.clone(), Presence::Down)

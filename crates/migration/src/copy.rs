@@ -257,28 +257,15 @@ async fn begin_migration(
     mut state: FollowState,
 ) -> Result<()> {
     state.cluster_id = identity::choose_cluster(&source.unverified_clients).await?;
-    let mut common_level = lease_copy::LEASE_COPY_PROTOCOL_LEVEL;
     for peer in members::statuses(&migration.member).await?.iter() {
-        let name = &peer.member.name;
-        match &peer.answer {
-            Ok(answer) if answer.can_follow => {
-                common_level = common_level.min(answer.protocol_level)
-            }
-            Ok(answer) => {
-                let version = &answer.kvd_version;
-                return Err(failed(format!("member {name:?} runs kvd {version}: update it first")));
-            }
-            Err(reason) => return Err(failed(format!("member {name:?}: {reason}"))),
+        if let Err(reason) = &peer.answer {
+            return Err(failed(format!("member {:?}: {reason}", peer.member.name)));
         }
     }
-    // Assign a migration ID only if all members support it. An older member would raise a fence without the
-    // ID, which the others would never lift.
-    if common_level == lease_copy::LEASE_COPY_PROTOCOL_LEVEL {
-        migration.member.require_level("a migration", common_level).await?;
-        let random_bytes =
-            datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
-        state.id = u64::from_be_bytes(std::array::from_fn(|index| random_bytes[index]));
-    }
+    migration.member.require_level("a migration", lease_copy::LEASE_COPY_PROTOCOL_LEVEL).await?;
+    let random_bytes =
+        datadir::identity::random().map_err(|error| Error::Internal(error.to_string()))?;
+    state.id = u64::from_be_bytes(std::array::from_fn(|index| random_bytes[index]));
     if advance_phase(migration, state, Phase::Copying).await? {
         Ok(())
     } else {

@@ -20,7 +20,7 @@ use kvd_state::error::Result;
 use tokio::time::{Instant, sleep};
 
 use crate::Migration;
-use crate::copy::lease_copy::{LEASE_COPY_PROTOCOL_LEVEL, LeaseSample, list_ids, sample_leases};
+use crate::copy::lease_copy::{LeaseSample, list_ids, sample_leases};
 use crate::steps::{failed, source_error};
 
 /// The interval between checks of the leases that clients may be renewing directly at the source.
@@ -188,13 +188,11 @@ async fn describe_direct_renewal(
 ) -> Result<String> {
     let description =
         format!("{} is renewed at the source cluster", describe_lease(client, id).await?);
-    let member_without_report = statuses.iter().find(|it| {
-        !it.answer.as_ref().is_ok_and(|it| it.protocol_level >= LEASE_COPY_PROTOCOL_LEVEL)
-    });
+    let member_without_report = statuses.iter().find(|it| it.answer.is_err());
     Ok(match member_without_report {
         None => format!("{description}, and not through this cluster"),
         Some(it) => format!(
-            "{description}, either directly or through member {}, which does not answer or needs an update",
+            "{description}, either directly or through member {}, which does not answer",
             member_name(&it.member)
         ),
     })

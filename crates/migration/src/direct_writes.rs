@@ -31,8 +31,7 @@ use crate::steps::{failed, source_error};
 
 /// Interval between checks of newly copied revisions for writes that bypassed this cluster.
 const CLASSIFY_INTERVAL: Duration = Duration::from_secs(1);
-/// Extra time allowed for the response to a forwarded write, because older members do not report writes in
-/// flight.
+/// Extra time allowed for the response to a forwarded write, beyond the waits that the members report.
 const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 /// How long a caller waits for this member to determine whether a revision was a forwarded or a direct write.
 const CLASSIFY_TIMEOUT: Duration = Duration::from_secs(6);
@@ -126,9 +125,7 @@ async fn classify(migration: &Migration) -> Result<()> {
         }
         unclassified.classify_deletions(migration).await;
         let polled_at = Instant::now();
-        // Always poll the members in the first round. Older releases report only a running count of forwarded
-        // writes, so its initial value is needed.
-        if !unclassified.revisions.is_empty() || unclassified.legacy_forwarded_count.is_none() {
+        if !unclassified.revisions.is_empty() {
             let statuses = members::ask_all(member, StandingRequest::default()).await?;
             if last_round_at.elapsed() > FORWARDED_WRITE_AGE_MAX / 2 {
                 return Err(failed(
@@ -187,9 +184,6 @@ struct UnclassifiedRevisions {
     deletions: Vec<(i64, Bytes, String)>,
     /// The last collected revision.
     newest_revision: i64,
-    /// Members of older releases report how many writes they forwarded, but not the revisions. This is the
-    /// part of their total that has been accounted for. `None` before the first poll.
-    legacy_forwarded_count: Option<u64>,
 }
 
 impl UnclassifiedRevisions {
@@ -198,7 +192,6 @@ impl UnclassifiedRevisions {
             revisions: BTreeMap::new(),
             deletions: Vec::new(),
             newest_revision: revision,
-            legacy_forwarded_count: None,
         }
     }
 
@@ -257,25 +250,11 @@ impl UnclassifiedRevisions {
     }
 
     fn remove_forwarded(&mut self, statuses: &[PolledMember]) {
-        let mut legacy_total = 0;
         for answer in statuses.iter().filter_map(|it| it.answer.as_ref().ok()) {
             for revision in &answer.forwarded_revisions {
                 self.revisions.remove(revision);
             }
-            if answer.protocol_level == 0 {
-                legacy_total += answer.passed_on;
-            }
         }
-        // Older releases report only how many writes they forwarded, so assume that those writes made the
-        // oldest pending revisions. The total can decrease, because a restart resets a member's count.
-        let mut legacy_forwarded_count =
-            self.legacy_forwarded_count.map_or(legacy_total, |legacy_forwarded_count| {
-                legacy_forwarded_count.min(legacy_total)
-            });
-        while legacy_forwarded_count < legacy_total && self.revisions.pop_first().is_some() {
-            legacy_forwarded_count += 1;
-        }
-        self.legacy_forwarded_count = Some(legacy_forwarded_count);
     }
 
     /// Records pending revisions as direct writes if they were copied at least `longest_response_wait` before

@@ -341,12 +341,14 @@ impl Reporter for Migration {
     }
 
     fn add_status(&self, reply: &mut StandingReply) {
+        // Needed for 0.11.0, which otherwise refuses to begin a migration.
         reply.can_follow = true;
         // Read the in-flight writes before the forwarded revisions. In the opposite order, a write that
         // completes between the two reads would be missing from both.
         let oldest_write_age = self.local_state.oldest_in_flight_age();
         reply.unanswered_ms = oldest_write_age.map_or(0, millis);
         reply.oversized_write = self.oversized_write();
+        // Needed for 0.11.0, which reads this count.
         reply.passed_on = self.local_state.forwarded_write_count.load(Ordering::Relaxed);
         reply.forwarded_revisions = self.local_state.forwarded_revisions();
         reply.follow_trouble = self.describe_problem();

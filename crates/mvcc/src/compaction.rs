@@ -66,13 +66,6 @@ impl Store {
     pub fn has_kept_replaced_key(&self) -> bool {
         self.table_get(Table::Meta, REPLACED).is_some()
     }
-
-    /// Like [`Self::has_kept_replaced_key`], but also true while an unfinished compaction may yet find such a
-    /// key.
-    pub fn may_keep_replaced_key(&self) -> bool {
-        let finished = self.table_get(Table::Meta, FINISHED);
-        finished != self.table_get(Table::Meta, jobs::SCHEDULED) || self.has_kept_replaced_key()
-    }
 }
 
 /// A compaction pauses after each step for this multiple of the time that the step took.

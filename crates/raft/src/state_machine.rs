@@ -103,9 +103,6 @@ pub trait SnapshotSource: Send {
     /// Returns the next chunk, at most a few MiB, or `None` after the last one. May block on the
     /// disk.
     fn next_chunk(&mut self) -> std::result::Result<Option<Bytes>, Fault>;
-    /// Returns the CRC-32C of all chunks. Call it after the last chunk. Only members older than 0.3.0 check
-    /// it.
-    fn checksum(&self) -> u32;
     /// Returns the approximate size in bytes, or 0 if it is unknown.
     fn size_hint(&self) -> u64;
 }

@@ -341,12 +341,12 @@ impl Leases {
         state.primary.as_ref().filter(|primary| primary.has_notes).map(|primary| primary.term)
     }
 
-    /// Sets whether each lease renewal must reach a quorum before it is acknowledged. Does nothing unless
+    /// Makes each lease renewal reach a quorum before it is acknowledged. Does nothing unless
     /// this member tracks the lease deadlines as the leader of `term`.
-    pub fn set_notes(&self, term: Term, has_notes: bool) {
+    pub fn start_noting(&self, term: Term) {
         let primary = &mut self.state.lock().primary;
         if let Some(primary) = primary.as_mut().filter(|primary| primary.term == term) {
-            primary.has_notes = has_notes;
+            primary.has_notes = true;
         }
     }
 

@@ -2,15 +2,13 @@
 Prints what an upgrade must keep from the running release, as JSON, and refuses changes that would lose its data.
 
   annotations   choices made at the installation, and the listed users, which are stored on the headless Service
-  configMaps    the ConfigMaps of charts up to 0.2.0, by name, which stored those choices
   isOffline     true under `helm template`, which sees no running release
 */}}
 {{- define "kvd.release" }}
   {{- $values := include "kvd.values" . | fromJson }}
   {{- $name := $values.fullname }}
   {{- $peerTls := ne $values.peerTls "off" | toString }}
-  {{- $allMaps := lookup "v1" "ConfigMap" .Release.Namespace "" }}
-  {{- $isOffline := not $allMaps }}
+  {{- $isOffline := not (lookup "v1" "ConfigMap" .Release.Namespace "") }}
   {{- $statefulSet := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
   {{- if and $statefulSet (ne (dig "spec" "selector" "matchLabels" "app" "" $statefulSet) $name) }}
     {{- fail (cat "the StatefulSet" $name "belongs to another chart. kvd does not reuse etcd's volumes, so it would start"
@@ -26,18 +24,6 @@ Prints what an upgrade must keep from the running release, as JSON, and refuses 
   {{- $mayExist := or $isOffline $statefulSet (lookup "v1" "Service" .Release.Namespace $name) }}
   {{- $isNew := or .Release.IsInstall (not $mayExist) | toString }}
   {{- $choices := dict "kvd/chart" .Chart.Name "kvd/peer-tls" $peerTls "kvd/auto-quota" $isNew "kvd/auto-restore" $isNew }}
-
-  {{- $configMaps := dict }}
-  {{- range $map := $allMaps.items }}
-    {{- $isOwn := and (eq $name "etcd") (eq (dig "annotations" "meta.helm.sh/release-name" "" .metadata) $.Release.Name) }}
-    {{- if and $isOwn (regexMatch "^etcd-(config|backup)-[a-z0-9]{10}$" .metadata.name) }}
-      {{- $_ := set $configMaps .metadata.name .data }}
-      {{- with get .data "kvd.yaml" }}
-        {{- $_ := set $choices "kvd/auto-quota" (contains "quota-backend-bytes: auto" . | toString) }}
-        {{- $_ := set $choices "kvd/peer-tls" (hasKey $map.data "tls.yaml" | toString) }}
-      {{- end }}
-    {{- end }}
-  {{- end }}
 
   {{- range (lookup "v1" "Service" .Release.Namespace "").items }}
     {{- $annotations := .metadata.annotations | default dict }}
@@ -65,7 +51,7 @@ Prints what an upgrade must keep from the running release, as JSON, and refuses 
     {{- range . }}{{ $names = append $names .name }}{{ end }}
     {{- $_ := set $choices "kvd/users" (toJson $names) }}
   {{- end }}
-  {{- dict "annotations" $choices "configMaps" $configMaps "isOffline" $isOffline | toJson }}
+  {{- dict "annotations" $choices "isOffline" $isOffline | toJson }}
 {{- end }}
 
 {{/*

@@ -35,16 +35,15 @@ async fn the_hash_has_no_compacted_record_before_the_flush() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn a_leader_raises_no_alarm_about_an_older_member_without_keys() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &["--election-timeout=5000"])?;
-    // An older leader also compares its hash with its own earlier one, which no peer can prevent.
-    cluster.members[0].add_arguments(&["--corrupt-check-time=10ms"]);
-    cluster.members[2].set_program(Some(&programs::older()?.join("kvd")));
+#[ignore = "needs KVD_RELEASED"]
+async fn members_of_both_releases_raise_no_alarm_without_keys() -> Result<()> {
+    let mut cluster =
+        Cluster::prepare(3, &["--election-timeout=5000", "--corrupt-check-time=10ms"])?;
+    cluster.members[2].set_program(Some(&programs::released()?.join("kvd")));
     cluster.start_all().await?;
-    cluster.move_leader(0).await?;
-    let leader = &cluster.members[0];
-    for _ in 0..20 {
+    for index in [[0; 5], [2; 5]].concat() {
+        cluster.move_leader(index).await?;
+        let leader = &cluster.members[index];
         empty_and_compact(&cluster, 1).await?;
         let checks = leader.log().matches(CHECKED).count();
         wait::until("a check", DEADLINE, || async {
@@ -54,36 +53,6 @@ async fn a_leader_raises_no_alarm_about_an_older_member_without_keys() -> Result
             Ok(())
         })
         .await?;
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn an_older_leader_gets_a_hash_only_while_there_are_keys() -> Result<()> {
-    let mut cluster = Cluster::prepare(2, &["--election-timeout=5000"])?;
-    cluster.members[1].add_arguments(&["--corrupt-check-time=50ms"]);
-    cluster.members[1].set_program(Some(&programs::older()?.join("kvd")));
-    cluster.start_all().await?;
-    cluster.move_leader(0).await?;
-    empty_and_compact(&cluster, 1).await?;
-    let expected = cluster.members[0].hash_kv(0).await?.hash;
-    wait::until("the flush", DEADLINE, || async {
-        ensure!(cluster.members[1].hash_kv(0).await?.hash == expected);
-        Ok(())
-    })
-    .await?;
-    cluster.move_leader(1).await?;
-    let client = Client::builder(cluster.client_urls()).build()?;
-    for peers in [0, 1] {
-        wait::closely_until("a check", DEADLINE, || async {
-            let log = cluster.members[1].log();
-            let line = log.lines().rfind(|line| line.contains(CHECKED));
-            ensure!(line.is_some_and(|it| it.contains(&format!("checked\":{peers}"))), "{line:?}");
-            Ok(())
-        })
-        .await?;
-        client.set("key", "value").await?;
     }
     Ok(())
 }

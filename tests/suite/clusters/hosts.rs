@@ -190,3 +190,28 @@ async fn members_are_found_by_srv_records_and_followed_to_other_addresses() -> R
     assert_eq!(kvctl.succeed(&["get", "key", "--print-value-only"])?, "1\n");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
+async fn two_followers_with_stale_names_outlive_their_leader() -> Result<()> {
+    if !isolated("hosts::two_followers_with_stale_names_outlive_their_leader")? {
+        return Ok(());
+    }
+    let mut members = Members::start().await?;
+    let leader = members.leader().await?;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let kvctl = Kvctl::at(&format!("{}:2379", members.running[leader].0));
+    // The name server never learns the new addresses, so only the leader can know both.
+    for follower in followers {
+        members.lose(follower).await?;
+        members.running[follower].1.wait_log(READY, DEADLINE).await?;
+        wait::until("a put", DEADLINE, || async { kvctl.succeed(&["put", "key", "1"]) }).await?;
+    }
+    members.hosts.cut(members.running[leader].0)?;
+    members.running[leader].1.signal(Signal::KILL)?;
+    for follower in followers {
+        let kvctl = Kvctl::at(&format!("{}:2379", members.running[follower].0));
+        wait::until("a put", DEADLINE, || async { kvctl.succeed(&["put", "key", "2"]) }).await?;
+    }
+    Ok(())
+}

@@ -5,7 +5,6 @@ mod alerts;
 mod autopilot;
 mod cluster;
 mod conditions;
-mod conversion;
 mod discovery;
 mod docker;
 mod follow;

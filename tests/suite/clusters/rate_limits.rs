@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 use kvd_api::pb::etcdserverpb::SnapshotRequest;
-use kvd_client::{Client, Code, WatchOptions};
+use kvd_client::{Code, WatchOptions};
 use kvd_tests::cluster::{Cluster, LONG_ELECTION_TIMEOUT};
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::wait::{self, DEADLINE};
-use kvd_tests::{http, programs, requests};
+use kvd_tests::{http, requests};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
@@ -214,28 +214,6 @@ async fn an_address_is_shut_out_of_every_api_also_after_a_crash() -> Result<()> 
     }
     Kvctl::patient(member).succeed("limit delete --address=127.0.0.1")?;
     Ok(client(member)?.set("a", "1").await?)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn limits_wait_for_the_upgrade_of_all_members() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &[])?;
-    cluster.members[2].set_program(Some(&programs::older()?.join("kvd")));
-    cluster.start_all().await?;
-    let new = &cluster.members[0];
-    let old = &cluster.members[2];
-    ensure!(Kvctl::patient(old).fail("limit list")?.contains("needs a newer kvd"));
-    wait::until("the name of the old member", DEADLINE, || async {
-        let refusal = Kvctl::patient(new).fail("quota set a/ --keys=0").context(wait::Wrong)?;
-        ensure!(refusal.contains("member \"m2\" supports level"), "{refusal}");
-        Ok(())
-    })
-    .await?;
-    Ok(Client::builder([old.client_url()])
-        .request_timeout(DEADLINE)
-        .build()?
-        .set("a/1", "")
-        .await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

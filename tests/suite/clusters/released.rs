@@ -2,15 +2,18 @@
 //! `.txt` beside each says what its member answered when it was written.
 
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, GetOptions, WatchOptions};
-use kvd_tests::http;
+use kvd_tests::cluster::Cluster;
 use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::wait::{self, DEADLINE, SHORT_DEADLINE};
+use kvd_tests::{http, shim};
+use rustix::process::Signal;
 
 fn releases() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("released")
@@ -83,20 +86,25 @@ fn answer(member: &Member, question: &str) -> Result<String> {
     })
 }
 
+/// Compares the member's answers with those that were recorded beside `archive`.
+fn check_facts(member: &Member, archive: &Path) -> Result<()> {
+    let name = archive.display().to_string();
+    for line in fs::read_to_string(name.replace(".tar.gz", ".txt"))?.lines() {
+        let (question, expected) = line.split_once(": ").context(line.to_owned())?;
+        let actual = answer(member, question).with_context(|| name.clone())?;
+        assert_eq!(actual.trim(), expected.trim(), "{question} in {name}");
+    }
+    Ok(())
+}
+
 async fn check_archives(archives: Vec<PathBuf>) -> Result<()> {
     for archive in archives {
-        let name = archive.display().to_string();
         let folder = tempfile::tempdir()?;
         let mut member = unpack(&archive, folder.path())?;
-        let facts = fs::read_to_string(name.replace(".tar.gz", ".txt"))?;
         // The second start opens what the first one has converted.
         for _ in 0..2 {
             start(&mut member).await?;
-            for line in facts.lines() {
-                let (question, expected) = line.split_once(": ").context(line.to_owned())?;
-                let actual = answer(&member, question).with_context(|| name.clone())?;
-                assert_eq!(actual.trim(), expected.trim(), "{question} in {name}");
-            }
+            check_facts(&member, &archive)?;
             member.kill()?;
         }
     }
@@ -115,44 +123,60 @@ async fn data_of_every_release_opens_whole() -> Result<()> {
     first?.and(second?)
 }
 
-/// The data is that of 0.5.0, which can read only tokens with a dot.
 #[tokio::test(flavor = "multi_thread")]
-async fn tokens_change_their_form_only_when_the_upgrade_is_finalized() -> Result<()> {
+async fn a_conversion_from_format_2_survives_a_kill() -> Result<()> {
+    let archive = releases().join("0.1.0-6ceb49b/redb-stopped.tar.gz");
     let folder = tempfile::tempdir()?;
-    let mut member = unpack(&releases().join("0.5.0-80a9477/redb-stopped.tar.gz"), folder.path())?;
+    let mut member = unpack(&archive, folder.path())?;
+    // This store is small, so the first write to a segment must end the process.
+    let source = include_str!("../faults/kill_in_flush.c").replace("1 << 20", "1");
+    member.set_variable("LD_PRELOAD", shim::compile(folder.path(), "kill", &source)?.display());
+    member.start(&format!("m1={}", member.peer_url()))?;
+    let status = member.wait_exit(DEADLINE).await?;
+    ensure!(status.signal() == Some(Signal::KILL.as_raw()), "{status}");
+    let store = member.data_dir().join("member/store");
+    ensure!(kvd_mvcc::needs_conversion(&store)?, "the kill came after the conversion");
+    member.set_variable("LD_PRELOAD", "");
     start(&mut member).await?;
-    let client = Client::builder([member.client_url()]).request_timeout(SHORT_DEADLINE).build()?;
-    let before = client.authenticate("root", "secret").await?.token;
-    Kvctl::patient(&member).succeed("--user=root:secret upgrade finalize")?;
-    let after = client.authenticate("root", "secret").await?.token;
-    ensure!(before.contains('.') && !after.contains('.'), "{before} {after}");
-    for token in [before, after] {
-        client.with_token(Some(&token)).set("key", "").await?;
-    }
-    Ok(())
+    check_facts(&member, &archive)?;
+    ensure!(!store.join("db/1").exists());
+    wait::until("the last release's level", DEADLINE, || async {
+        let level = member.metric("kvd_protocol_level")?;
+        ensure!(level == f64::from(kvd_api::PREVIOUS_PROTOCOL_LEVEL), "level {level}");
+        Ok(())
+    })
+    .await
 }
 
-/// The data is that of 0.6.0, which stores no tokens.
+/// A cluster keeps the tokens of the first releases until its third founder starts.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_from_before_the_finalization_is_stored_after_it() -> Result<()> {
-    let folder = tempfile::tempdir()?;
-    let mut member = unpack(&releases().join("0.6.0-fa9f61e/redb-stopped.tar.gz"), folder.path())?;
+async fn a_token_from_a_low_protocol_level_is_stored_once_the_level_has_risen() -> Result<()> {
     // The lifetime sets how often a member reports the tokens in use.
-    member.add_arguments(&["--auth-token-ttl=30"]);
-    start(&mut member).await?;
+    let mut cluster = Cluster::prepare(3, &["--auth-token-ttl=30", "--bcrypt-cost=4"])?;
+    cluster.spawn(1)?;
+    cluster.restart(0).await?;
+    let member = &cluster.members[0];
+    for command in ["user add root:secret", "user grant-role root root", "auth enable"] {
+        Kvctl::patient(member).succeed(command)?;
+    }
     let client = Client::builder([member.client_url()]).request_timeout(SHORT_DEADLINE).build()?;
-    let root = client.with_token(Some(&client.authenticate("root", "secret").await?.token));
+    let before = client.authenticate("root", "secret").await?.token;
+    let root = client.with_token(Some(&before));
     let _stream = root.watch("key", WatchOptions::new()).await?;
     let logins = "etcd_server_apply_duration_seconds_count{op=\"Authenticate\"";
-    let before = member.metric(logins)?;
-    root.finalize_upgrade().await?;
+    let login_count = member.metric(logins)?;
+    cluster.restart(2).await?;
     wait::until("the token's entry", DEADLINE, || async {
-        ensure!(member.metric(logins)? > before);
+        ensure!(cluster.members[0].metric(logins)? > login_count);
         Ok(())
     })
     .await?;
-    member.kill()?;
-    start(&mut member).await?;
-    root.get("key", GetOptions::new()).await?;
+    let after = client.authenticate("root", "secret").await?.token;
+    ensure!(before.contains('.') && !after.contains('.'), "{before} {after}");
+    cluster.members[0].kill()?;
+    cluster.restart(0).await?;
+    for token in [before, after] {
+        client.with_token(Some(&token)).get("key", GetOptions::new()).await?;
+    }
     Ok(())
 }

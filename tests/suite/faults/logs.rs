@@ -131,18 +131,8 @@ async fn a_single_member_that_has_lost_a_write_starts_only_by_force() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
 async fn released_members_catch_up_a_damaged_one() -> Result<()> {
-    catch_up_beside(&programs::released()?.join("kvd")).await
-}
-
-/// A leader of 0.1.0 needs a new term for that.
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn older_members_catch_up_a_damaged_one() -> Result<()> {
-    catch_up_beside(&programs::older()?.join("kvd")).await
-}
-
-async fn catch_up_beside(program: &std::path::Path) -> Result<()> {
-    let mut cluster = Cluster::start_program(Some(program), 3, &[]).await?;
+    let released = programs::released()?.join("kvd");
+    let mut cluster = Cluster::start_program(Some(&released), 3, &[]).await?;
     let follower = (cluster.leader().await? + 1) % 3;
     cluster.members[follower].terminate(DEADLINE).await?;
     cluster.members[follower].set_program(None);

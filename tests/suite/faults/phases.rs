@@ -5,10 +5,11 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kvd_client::{Client, PutOptions};
 use kvd_tests::cluster::Cluster;
+use kvd_tests::http;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::{Member, binary};
 use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
-use kvd_tests::{http, programs};
 
 fn backed_up_revision(member: &Member) -> Result<i64> {
     let status = http::get(&member.client_address(), "/v1/backup")?.json()?;
@@ -95,8 +96,7 @@ async fn backups_and_snapshots_of_a_copy_have_its_leases() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirmed_it() -> Result<()>
-{
+async fn the_protocol_level_rises_as_soon_as_all_members_have_confirmed_it() -> Result<()> {
     let level = |member: &Member| member.metric("kvd_protocol_level");
     let mut cluster = Cluster::prepare(3, &[])?;
     cluster.spawn(0)?;
@@ -118,13 +118,15 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     for _ in 0..3 {
         write_to_backup(&cluster.members[1]).await?;
     }
+    let refusal = Kvctl::patient(&cluster.members[1]).fail("quota set a/ --keys=0")?;
+    ensure!(refusal.contains("member \"m2\" did not answer; start or remove it"), "{refusal}");
     ensure!(level(&cluster.members[1])? == 0.0);
 
     cluster.restart(2).await?;
-    wait::until("level 1", DEADLINE, || async {
+    let released_level = f64::from(kvd_api::PREVIOUS_PROTOCOL_LEVEL);
+    wait::until("the last release's level", DEADLINE, || async {
         write_to_backup(&cluster.members[2]).await?;
-        // A founder that was killed before its first flush asks for the newest level.
-        ensure!(level(&cluster.members[2])? >= 1.0);
+        ensure!(level(&cluster.members[2])? >= released_level);
         Ok(())
     })
     .await?;
@@ -133,46 +135,7 @@ async fn the_protocol_level_rises_when_it_is_needed_and_all_members_have_confirm
     }
     cluster.start_all().await?;
     for member in &cluster.members {
-        ensure!(level(member)? >= 1.0);
+        ensure!(level(member)? >= released_level);
     }
     write_to_backup(&cluster.members[0]).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn an_older_member_keeps_the_level_down_and_is_refused_once_it_has_risen() -> Result<()> {
-    let released = programs::older()?.join("kvd");
-    let mut cluster = Cluster::prepare(3, &[])?;
-    cluster.members[2].set_program(Some(&released));
-    cluster.start_all().await?;
-    let client = Client::builder([cluster.members[0].client_url()]).build()?;
-    // The cluster follows no other one, but the gate comes first.
-    let refusal =
-        || async { client.finish_follow().await.err().context("no refusal").context(wait::Wrong) };
-    wait::until("the name of the old member", DEADLINE, || async {
-        let refusal = refusal().await?.to_string();
-        ensure!(refusal.contains("member \"m2\" supports level 0"), "{refusal}");
-        Ok(())
-    })
-    .await?;
-
-    cluster.members[2].terminate(DEADLINE).await?;
-    cluster.members[2].set_program(None);
-    cluster.restart(2).await?;
-    wait::until("level 1", DEADLINE, || async {
-        let refusal = refusal().await?.to_string();
-        ensure!(refusal.contains("has not taken over"), "{refusal}");
-        Ok(())
-    })
-    .await?;
-
-    cluster.members[2].terminate(DEADLINE).await?;
-    // The release cannot open format 3, so it makes its own store from the log.
-    std::fs::remove_dir_all(cluster.members[2].data_dir().join("member/store"))?;
-    cluster.members[2].set_program(Some(&released));
-    cluster.spawn(2)?;
-    let status = cluster.members[2].wait_exit(DEADLINE).await?;
-    let log = cluster.members[2].log();
-    ensure!(!status.success() && log.contains("update this member"), "{log}");
-    put(&client).await.map(drop)
 }

@@ -14,11 +14,8 @@ use crate::{PREVIOUS_PROTOCOL_LEVEL, PROTOCOL_LEVEL, wire};
 
 const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/all_descriptor.bin"));
 const LEVELS: &str = include_str!("levels.txt");
-/// The protocol level of the last release, and the number of fields up to that level. Only a release
-/// changes them.
-const RELEASED_LEVEL: u32 = 8;
+/// The number of fields up to [`PREVIOUS_PROTOCOL_LEVEL`]. Only a release changes it.
 const RELEASED_FIELDS: usize = 276;
-const _: () = assert!(RELEASED_LEVEL >= PREVIOUS_PROTOCOL_LEVEL, "update RELEASED_LEVEL");
 /// A log entry, and the messages that it contains as encoded bytes.
 const LOGGED_MESSAGES: [&str; 3] = ["kvdpeerpb.Entry", "kvdcommandpb.Command", "mvccpb.KeyValue"];
 
@@ -120,9 +117,9 @@ fn every_field_in_the_log_has_a_protocol_level() {
 fn no_field_is_added_to_a_released_level() {
     let levels = LEVELS.lines().filter_map(|line| line.split_once(' ')?.0.parse::<u32>().ok());
     assert_eq!(
-        levels.filter(|level| *level <= RELEASED_LEVEL).count(),
+        levels.filter(|level| *level <= PREVIOUS_PROTOCOL_LEVEL).count(),
         RELEASED_FIELDS,
-        "A new field needs a level above {RELEASED_LEVEL}.\n\n{NEW_FIELD_STEPS}"
+        "A new field needs a level above {PREVIOUS_PROTOCOL_LEVEL}.\n\n{NEW_FIELD_STEPS}"
     );
 }
 

@@ -247,14 +247,3 @@ fn a_cpu_limit_is_a_fault_if_it_throttles_most_periods_of_a_minute() {
         assert_eq!(member.states(ConditionName::Cpu), []);
     }
 }
-
-#[test]
-fn an_older_members_verdict_on_the_network_is_only_a_note() {
-    let remedy = "Set --heartbeat-interval to the round-trip time, and --election-timeout to ten times \
-        that value.";
-    let verdict = Condition::bad(ConditionName::NetworkLatency, "slow", remedy);
-    let inspection = Inspection { conditions: vec![verdict], ..Inspection::default() };
-    let members = vec![MemberView::answering("m1", inspection)];
-    let judgement = judge(&ClusterView { members, has_quorum: true, ..ClusterView::default() });
-    assert!(judgement.findings.is_empty() && judgement.notes.len() == 1, "{judgement:?}");
-}

@@ -235,8 +235,8 @@ async fn measure_load(client: &Client, contacts: &[MemberContact]) -> (Load, Vec
     (roster::fetch_cluster_load(client, contacts).await, notes)
 }
 
-/// Builds a member's report. `began` is the Unix time at which the member was first contacted. Details that
-/// etcd and older kvd versions do not report directly are taken from the member's metrics.
+/// Builds a member's report. `began` is the Unix time at which the member was first contacted. If the member
+/// cannot be inspected, because it runs etcd or its peers do not reach it, its metrics supply some details.
 async fn build_member_report(
     client: &Client,
     contact: &MemberContact,

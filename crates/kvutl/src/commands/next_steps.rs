@@ -10,9 +10,7 @@ use super::restore::{cluster, data_dir, directories};
 use crate::args::NewMember;
 use crate::failure::Outcome;
 
-const FINALIZE: &str = "Once all members are running, check the keys and run `kvctl upgrade finalize`. \
-    Until then, by default for a day, restarts end logins. Afterwards, you cannot roll back to a release \
-    with a lower protocol level.";
+const CHECK: &str = "Once all members are running, check the keys.";
 
 /// The advice for one member.
 pub(crate) struct NextSteps<'m> {
@@ -54,7 +52,7 @@ impl NextSteps<'_> {
                     .into(),
             );
         }
-        steps.extend([self.start()?, FINALIZE.to_owned()]);
+        steps.extend([self.start()?, CHECK.to_owned()]);
         for (number, step) in (1..).zip(steps) {
             writeln!(to, "{number}. {step}")?;
         }

@@ -12,10 +12,8 @@
 //! also differ in two cases:
 //!
 //! - Neither member has any key. As in etcd, a compaction's hash then covers fewer records than another hash
-//!   of the same revision. Up to 0.2.0, the hash also depends on the progress of a flush.
+//!   of the same revision.
 //! - Only one member has kept a key that 0.2.0 and earlier lose. The digest comparison repairs the other.
-//!
-//! Those releases would raise CORRUPT in these cases, so they are sent no hash.
 //!
 //! Source: etcd `server/etcdserver/corrupt.go`.
 
@@ -25,7 +23,6 @@ mod tally;
 
 pub(crate) use check::alarm;
 pub use check::{compaction, initial, periodic};
-pub use peers::may_differ_from_older;
 
 #[cfg(test)]
 mod tests;

@@ -1,5 +1,7 @@
-//! Raises the cluster's protocol level once all members support it: when the cluster is founded, when a
-//! command needs a higher level, and to finalize an upgrade.
+//! Raises the cluster's protocol level once all members support it.
+//!
+//! A new cluster gets the newest level. Any other cluster, such as a restored one, gets the last release's
+//! level at once, which still allows a rollback. It keeps serving at a lower level while a member is missing.
 //!
 //! An upgrade is *finalized* when the cluster has the newest level, after which older releases cannot run in
 //! it. Each member measures the wait before automatic finalization from its own start, so the wait needs no
@@ -23,20 +25,17 @@ use tokio::time::sleep;
 use super::members;
 use crate::replica::context::MemberContext;
 
-/// How often the members of a new cluster are asked which protocol level (feature version) they support.
-const FOUNDING_INTERVAL: Duration = Duration::from_millis(200);
+/// How often a member checks whether it can raise the protocol level without an operator.
+const RAISE_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest time between checks of whether an upgrade is due to be finalized.
 const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Raises the cluster's protocol level (feature version) when the cluster is new, when a command needs a
-/// higher level, and when an upgrade is due to be finalized. Never returns.
+/// Raises the cluster's protocol level at the start, and when an upgrade is due to be finalized. Never
+/// returns.
 pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
     Box::pin(async move {
-        tokio::join!(
-            start_at_newest(&member),
-            finalize_when_due(&member),
-            serve_requests(Arc::clone(&member))
-        );
+        tokio::join!(raise_at_once(&member), finalize_when_due(&member));
+        std::future::pending().await
     })
 }
 
@@ -46,36 +45,34 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// So the member must also have won the election, or find that no key has been written.
 async fn is_new_cluster(member: &MemberContext) -> bool {
     let mut status = member.raft.subscribe();
-    if !member.level_requests.is_founder || status.wait_for(|it| it.leader.is_some()).await.is_err()
-    {
+    if status.wait_for(|it| it.leader.is_some()).await.is_err() || !member.is_founder {
         return false;
     }
     member.raft.is_leader()
         || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
 }
 
-/// Raises a new cluster to the newest protocol level that all initial members support, so that using a
-/// feature later does not need every member to be up. A member with an older release keeps the level low,
-/// which allows a rollback.
-async fn start_at_newest(member: &MemberContext) {
-    if !is_new_cluster(member).await {
-        return;
-    }
-    let mut level = PROTOCOL_LEVEL;
-    while apply::protocol_level(&member.store) < level {
-        let statuses = members::ask_all(member, Default::default()).await.unwrap_or_default();
-        let answers = statuses.iter().flat_map(|it| &it.answer);
-        level = answers.map(|it| it.protocol_level).fold(level, u32::min);
-        if level < PREVIOUS_PROTOCOL_LEVEL {
-            return;
-        }
-        if member.raft.is_leader()
-            && !statuses.is_empty()
-            && let Err(error) = propose_level(member, &statuses, level).await
+/// Raises the cluster to the highest level that needs no finalizing, whenever this member leads. Returns once
+/// the cluster has that level.
+async fn raise_at_once(member: &MemberContext) {
+    let mut level =
+        if is_new_cluster(member).await { PROTOCOL_LEVEL } else { PREVIOUS_PROTOCOL_LEVEL };
+    while !member.has_level(level) {
+        // The probes tell whether a poll can succeed, so a missing member causes no polling.
+        let can_raise =
+            member.raft.is_leader() && member.node.all_peers_support(PREVIOUS_PROTOCOL_LEVEL);
+        if (can_raise || level > PREVIOUS_PROTOCOL_LEVEL)
+            && let Ok(statuses) = members::ask_all(member, Default::default()).await
         {
-            tracing::debug!(%error, "cannot raise the new cluster's protocol level; trying again");
+            // A founder that runs the last release keeps the level low, which allows a rollback.
+            if statuses.iter().flat_map(|it| &it.answer).any(|it| it.protocol_level < level) {
+                level = PREVIOUS_PROTOCOL_LEVEL;
+            }
+            if can_raise && let Err(error) = raise(member, &statuses, level).await {
+                tracing::debug!(%error, "cannot raise the protocol level; trying again");
+            }
         }
-        sleep(FOUNDING_INTERVAL).await;
+        sleep(RAISE_INTERVAL).await;
     }
 }
 
@@ -98,7 +95,7 @@ async fn finalize_when_due(member: &MemberContext) {
         {
             tracing::warn!(%error, "cannot finalize the upgrade; trying again");
         }
-        sleep(wait.clamp(FOUNDING_INTERVAL, FINALIZE_INTERVAL)).await;
+        sleep(wait.clamp(RAISE_INTERVAL, FINALIZE_INTERVAL)).await;
     }
 }
 
@@ -143,42 +140,12 @@ pub async fn finalize(member: &MemberContext) -> Result<()> {
     Ok(())
 }
 
-/// Tries to raise the cluster's protocol level whenever a command needs a higher one. Never returns.
-async fn serve_requests(member: Arc<MemberContext>) {
-    let mut requests = member.level_requests.wanted.subscribe();
-    loop {
-        let level = *requests.borrow_and_update();
-        if level > apply::protocol_level(&member.store) {
-            let raised = match members::statuses(&member).await {
-                // In a new cluster, a command may need a protocol level before `start_at_newest` has set it.
-                // Propose the level directly, because `raise` would log the change as an upgrade.
-                Ok(statuses) if member.level_requests.is_founder => {
-                    propose_level(&member, &statuses, level).await
-                }
-                Ok(statuses) => raise(&member, &statuses, level).await,
-                Err(error) => Err(error),
-            };
-            *member.level_requests.obstacle.lock() = raised.err().map(|error| error.to_string());
-        }
-        // This cannot fail, because `member` keeps the channel's sender alive.
-        let _ = requests.changed().await;
-    }
-}
-
-async fn propose_level(
-    member: &MemberContext,
-    statuses: &[PolledMember],
-    level: u32,
-) -> Result<()> {
+/// Proposes the protocol level `level`. Logs that older releases can no longer join, unless the cluster is
+/// being founded.
+async fn raise(member: &MemberContext, statuses: &[PolledMember], level: u32) -> Result<()> {
     let members = supporters(statuses, level)?;
     member.propose(Request::SetProtocolLevel(SetProtocolLevel { level, members })).await?;
-    Ok(())
-}
-
-/// Raises the protocol level of an upgraded cluster, and logs that older releases can no longer join.
-async fn raise(member: &MemberContext, statuses: &[PolledMember], level: u32) -> Result<()> {
-    propose_level(member, statuses, level).await?;
-    if apply::protocol_level(&member.store) >= level {
+    if member.has_level(level) && !member.is_founder {
         tracing::info!(
             protocol_level = level,
             "raised the protocol level; kvd releases with a lower level can no longer join"

@@ -46,7 +46,6 @@ use crate::replica::footprint::{Footprint, Pressure};
 use crate::replica::health::Reporters;
 use crate::replica::leaderless::Leaderless;
 use crate::replica::lease_link::LeaseLink;
-use crate::replica::protocol::LevelRequests;
 use crate::replica::raft_view::RaftView;
 use crate::replica::status::first_readiness::FirstReadiness;
 use crate::replica::status_cache::StatusCache;
@@ -80,7 +79,9 @@ pub struct MemberContext {
     pub upstream: UpstreamLink,
     /// Features that add health conditions and metrics to this member's.
     pub reporters: Reporters,
-    pub(crate) level_requests: LevelRequests,
+    /// True on the first start of an initial member, even if the other members started long ago.
+    pub(crate) is_founder: bool,
+    pub(crate) started: Instant,
     pub(crate) lease_link: LeaseLink,
     pub(crate) status_cache: StatusCache,
     pub leaderless: Leaderless,
@@ -178,7 +179,8 @@ impl MemberContext {
             lease_link: LeaseLink::new(),
             status_cache: StatusCache::default(),
             reporters: Reporters::default(),
-            level_requests: LevelRequests::new(parts.is_founder),
+            is_founder: parts.is_founder,
+            started: Instant::now(),
             leaderless: Leaderless::new(),
             first_readiness: Arc::default(),
             changes: tokio::sync::Mutex::default(),

@@ -8,9 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use kvd_api::busiest::ExpiringClient;
-use kvd_api::health::{
-    Condition, ConditionName, LOST_ENTRIES_REMEDY, ONLY_SMALL_ANSWERS, kvutl_check_remedy,
-};
+use kvd_api::health::{Condition, ConditionName, LOST_ENTRIES_REMEDY, kvutl_check_remedy};
 use kvd_api::pb::etcdserverpb::AlarmType;
 use kvd_api::pb::kvdpb::Observations;
 use kvd_api::pb::kvdpeerpb::StandingReply;
@@ -49,7 +47,9 @@ impl Silence {
     /// Returns the reason as the member `caller` reports it.
     pub(crate) fn describe(self, caller: &str) -> String {
         match self {
-            Silence::OnlySmallAnswers => format!("{ONLY_SMALL_ANSWERS}{caller}"),
+            Silence::OnlySmallAnswers => {
+                format!("answers small requests, but not large ones, from {caller}")
+            }
             Silence::Other(reason) => reason,
         }
     }

@@ -32,19 +32,10 @@ pub(crate) struct PendingRenewals {
     /// The highest term in which any of these renewals was made.
     pub(crate) term: Term,
     pub(crate) ids: Vec<i64>,
-    pub(crate) callers: Vec<oneshot::Sender<Noted>>,
+    /// Each caller is told whether a quorum has recorded the renewals.
+    pub(crate) callers: Vec<oneshot::Sender<bool>>,
     /// True while a task is sending batches, so that no second task is started.
     pub(crate) is_running: bool,
-}
-
-/// The outcome of asking a quorum to record renewals.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Noted {
-    Yes,
-    /// A leader of a later term exists, or too few members responded.
-    No,
-    /// Too many members run a version that cannot record renewals.
-    Unsupported,
 }
 
 impl LeaseLink {

@@ -102,7 +102,7 @@ pub(crate) async fn run(migration: &Migration, source: &SourceCluster) {
 /// Updates the copied leases to match the source cluster. Returns the number of leases at the source, or 0 if
 /// this cluster's protocol level is too low to copy leases.
 pub(crate) async fn sync(migration: &Migration, client: &Client) -> Result<usize> {
-    if !migration.member.request_level(LEASE_COPY_PROTOCOL_LEVEL) {
+    if !migration.member.has_level(LEASE_COPY_PROTOCOL_LEVEL) {
         return Ok(0);
     }
     let local_leases = stored_leases(&migration.member.store);

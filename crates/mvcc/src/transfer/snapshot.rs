@@ -67,11 +67,6 @@ impl SnapshotReader {
         Ok(Some(self.ready.split_to(self.ready.len().min(CHUNK_BYTES))))
     }
 
-    /// Returns the CRC-32C of all chunks, once the last one is read.
-    pub fn checksum(&self) -> u32 {
-        self.frames.stream_crc
-    }
-
     pub fn position(&self) -> &Position {
         self.content.position()
     }
@@ -110,7 +105,7 @@ impl SnapshotReader {
         body.put_i64(revision.main);
         body.put_i64(revision.sub);
         body.put_slice(&position.bytes);
-        let mut start = self.frames.start();
+        let mut start = Frames::start();
         start.put(self.frames.seal(HEAD, &body));
         start.freeze()
     }

@@ -85,16 +85,13 @@ impl Frame {
 #[derive(Default)]
 pub(crate) struct Frames {
     pub(crate) count: u64,
-    /// The CRC-32C of the stream so far.
-    pub(crate) stream_crc: u32,
 }
 
 impl Frames {
     /// Returns the magic number and version with which the stream begins.
-    pub(crate) fn start(&mut self) -> BytesMut {
+    pub(crate) fn start() -> BytesMut {
         let mut start = BytesMut::from(&MAGIC[..]);
         start.put_u8(VERSION);
-        self.stream_crc = crc32c::crc32c(&start);
         start
     }
 
@@ -112,8 +109,6 @@ impl Frames {
         head.put_u32(1 + length);
         head.put_u32(combine(seed(self.count, kind), frame.entries_crc, length.into()));
         head.put_u8(kind);
-        let before = crc32c::crc32c_append(self.stream_crc, &frame.bytes[..HEAD_BYTES]);
-        self.stream_crc = combine(before, frame.entries_crc, length.into());
         self.count += 1;
         frame.bytes.freeze()
     }

@@ -156,7 +156,7 @@ impl Reporter for TlsHealthReporter {
         urls_by_reason
             .into_iter()
             .map(|(reason, peer_urls)| {
-                // kvctl 0.10.0 looks for each URL as a word of the cause.
+                // In a JSON report, kvctl looks for each URL as a word of the cause.
                 let urls = peer_urls.join(" and ");
                 let cause = format!("new TLS connections from {name} to {urls} fail: {reason}");
                 let failure =

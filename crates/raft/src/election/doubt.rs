@@ -59,7 +59,7 @@ mod round;
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvd_api::pb::kvdpeerpb as pb;
 use kvd_base::ids::MemberId;
@@ -99,9 +99,7 @@ pub(crate) async fn run(context: Arc<NodeContext>) {
 }
 
 async fn resolve(context: &NodeContext) -> io::Result<()> {
-    let mut first_term = context.log.voted_term();
     let mut previous = Round::default();
-    let mut progress = (context.log.last(), Instant::now());
     while context.log.doubt().is_some() {
         let round = ask_voters(context, &previous).await;
         let Some(doubt) = context.log.doubt() else {
@@ -110,25 +108,11 @@ async fn resolve(context: &NodeContext) -> io::Result<()> {
         match round.decide(doubt, &previous) {
             Step::Wait => {}
             Step::SpendVote(term) => {
-                first_term = term;
                 spend_vote(context, term).await?;
                 let bound = Doubt::any_entry_of(term);
                 context.log.limit_doubt(Some(bound)).await?;
             }
             Step::Limit(bound) => context.log.limit_doubt(bound).await?,
-        }
-        if let Some(leader) = round.leader(doubt.bound.term) {
-            if progress.0 != context.log.last() {
-                progress = (context.log.last(), Instant::now());
-            }
-            let is_stuck = progress.1.elapsed() > context.options.election;
-            if leader.is_old && leader.term <= first_term && is_stuck {
-                tracing::warn!(
-                    "the leader runs an older version of kvd that cannot resend this member's lost \
-                     entries: forcing a new election"
-                );
-                spend_vote(context, leader.term + 1).await?;
-            }
         }
         if let Some(doubt) = context.log.doubt() {
             publish(context, format!("{}; {}", describe(doubt), round.obstacle(doubt)));
@@ -221,7 +205,6 @@ async fn ask(
         leads: vote.committed && vote.node_id == Some(id.0),
         last: reply.last_log_id.map(read_id),
         synced,
-        is_old: reply.doubt.is_none(),
         reports_memberships: memberships.is_some(),
         has_lost_memberships: reply.has_lost_memberships
             || memberships.is_none() && synced.is_some(),

@@ -56,8 +56,8 @@ impl Feed {
         loop {
             let part = self.unsent.recv().await?;
             debug_assert!(
-                !matches!(self.sent.back(), Some((_, Part::Crc(_)))),
-                "the checksum must be the last part"
+                !matches!(self.sent.back(), Some((_, Part::End(_)))),
+                "the end marker must be the last part"
             );
             self.progress.notify_one();
             self.sent.push_back((self.sent_bytes, part.clone()));
@@ -72,10 +72,10 @@ impl Feed {
         }
     }
 
-    /// Returns true if reading the source stopped before the final checksum, so that the transfer cannot
+    /// Returns true if reading the source stopped before the end marker, so that the transfer cannot
     /// complete.
     pub(crate) fn has_lost_source(&self) -> bool {
-        let is_complete = matches!(self.sent.back(), Some((_, Part::Crc(_))));
+        let is_complete = matches!(self.sent.back(), Some((_, Part::End(_))));
         self.unsent.is_closed() && self.unsent.is_empty() && !is_complete
     }
 
@@ -102,7 +102,7 @@ pub(crate) async fn cancellation<T>(peer: &Peer, reading: &tasks::Task<T>) -> St
 }
 
 /// Reads the snapshot into `parts`, and stops early if that channel is closed. After a fault it omits the
-/// checksum, so that the receiver rejects the snapshot.
+/// end marker, so that the receiver rejects the snapshot.
 fn read_source(
     mut source: Box<dyn SnapshotSource>,
     parts: &mpsc::Sender<Part>,
@@ -117,7 +117,7 @@ fn read_source(
         progress.advance(bytes);
         peer.events().snapshot_sent_bytes(peer.id, progress.bytes(), progress.total());
     }
-    if parts.blocking_send(Part::Crc(source.checksum())).is_ok() {
+    if parts.blocking_send(Part::End(true)).is_ok() {
         progress.complete();
     }
     Ok(())

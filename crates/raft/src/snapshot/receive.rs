@@ -149,12 +149,11 @@ impl Receiver {
         loop {
             let chunk = match parts.message().await?.and_then(|part| part.part) {
                 Some(Part::Chunk(chunk)) => chunk,
-                // The sender's checksum is ignored, because the loader verifies the data itself.
-                Some(Part::Crc(_)) => break,
+                Some(Part::End(_)) => break,
                 Some(Part::Header(_)) => {
                     return Err(malformed_peer_message("the snapshot has more than one header"));
                 }
-                None => return Err(malformed_peer_message("the snapshot's checksum is missing")),
+                None => return Err(malformed_peer_message("the snapshot's end is missing")),
             };
             let bytes = chunk.len();
             download.append(offset, chunk).await.inspect_err(|_| self.forget(&download))?;

@@ -50,7 +50,8 @@ fn snapshot(cluster: &Cluster, membership_log_id: Option<pb::LogId>) -> Result<(
 
 fn snapshot_at(cluster: &Cluster, position: pb::Position) -> Result<(), Status> {
     let header = pb::SnapshotHeader { vote: VOTE, position: Some(position), ..Default::default() };
-    let parts = [Part::Header(header), Part::Crc(0)].map(|it| pb::SnapshotPart { part: Some(it) });
+    let parts =
+        [Part::Header(header), Part::End(true)].map(|it| pb::SnapshotPart { part: Some(it) });
     cluster.members[0].wait(async {
         connect(cluster).await.snapshot(request_from(LEFTOVER, stream::iter(parts))).await?;
         Ok(())

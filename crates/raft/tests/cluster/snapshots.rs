@@ -45,7 +45,8 @@ fn a_snapshot_that_entries_have_overtaken_commits_them() {
         position: Some(pb::Position { applied: log_id(2), ..Default::default() }),
         ..Default::default()
     };
-    let parts = [Part::Header(header), Part::Crc(0)].map(|it| pb::SnapshotPart { part: Some(it) });
+    let parts =
+        [Part::Header(header), Part::End(true)].map(|it| pb::SnapshotPart { part: Some(it) });
     follower.wait(async {
         let endpoint = Endpoint::try_from(cluster.net.url(MemberId(1))).expect("a URL");
         let mut client = PeerClient::new(endpoint.connect().await.expect("connected"));

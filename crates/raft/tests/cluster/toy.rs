@@ -144,11 +144,6 @@ impl SnapshotSource for ToySnapshot {
         Ok(self.chunks.next())
     }
 
-    fn checksum(&self) -> u32 {
-        // Only older members check it.
-        0
-    }
-
     fn size_hint(&self) -> u64 {
         self.chunks.as_slice().iter().map(|chunk| chunk.len() as u64).sum()
     }

@@ -5,7 +5,6 @@ use kvd_api::pb::kvdpeerpb::{
     DigestReply, DigestRequest, FetchStoreRequest, HashKvPeerReply, HashKvPeerRequest, HashOutcome,
 };
 use kvd_base::ids::LogIndex;
-use kvd_member::cluster::corruption::may_differ_from_older;
 use kvd_member::cluster::damage::{compare, supply};
 use tonic::{Request, Response, Status};
 
@@ -36,12 +35,9 @@ impl Integrity for PeerPort {
         &self,
         request: Request<HashKvPeerRequest>,
     ) -> Result<Response<HashKvPeerReply>, Status> {
-        let HashKvPeerRequest { address, revision, reads_has_keys } = request.into_inner();
+        let HashKvPeerRequest { address, revision, .. } = request.into_inner();
         self.member.check_address(address.as_ref())?;
         Ok(Response::new(match self.member.scan(move |store| Ok(store.hash_kv(revision)?)).await {
-            Ok(hash) if !reads_has_keys && may_differ_from_older(&self.member.store, &hash) => {
-                refuse(HashOutcome::HashCompacted)
-            }
             Ok(hash) => HashKvPeerReply {
                 outcome: HashOutcome::HashMade.into(),
                 hash: hash.hash,

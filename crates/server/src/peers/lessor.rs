@@ -2,17 +2,14 @@
 
 use std::time::Instant;
 
-use futures_util::future::try_join_all;
 use kvd_api::pb::kvdpeerpb::lessor_server::Lessor;
 use kvd_api::pb::kvdpeerpb::{
     LeaseNoteReply, LeaseNoteRequest, LeaseOutcome, LeaseRecallReply, LeaseRecallRequest,
-    LeaseRenewBatchReply, LeaseRenewBatchRequest, LeaseRenewReply, LeaseRenewRequest,
-    LeaseTtlReply, LeaseTtlRequest,
+    LeaseRenewReply, LeaseRenewRequest, LeaseTtlReply, LeaseTtlRequest,
 };
 use kvd_base::ids::{LogIndex, Term};
 use kvd_member::cluster::lease::leader::LeaderReply;
-use kvd_member::cluster::lease::renew::{self, WhenSlow};
-use kvd_member::cluster::lease::renewals;
+use kvd_member::cluster::lease::{renew, renewals};
 use kvd_member::replica::off_thread::visit_all;
 use kvd_state::leases::TimeToLive;
 use tonic::{Request, Response, Status};
@@ -22,16 +19,6 @@ use super::PeerPort;
 impl PeerPort {
     async fn is_current(&self, term: Term) -> bool {
         renewals::is_current(&self.member.node, term).await
-    }
-
-    async fn renew_lease(&self, id: i64, when_slow: WhenSlow) -> Result<LeaseRenewReply, Status> {
-        let (outcome, ttl) = match renew::renew_here(&self.member, id, when_slow).await? {
-            LeaderReply::NotLeader => (LeaseOutcome::LeaseNotLeader, 0),
-            LeaderReply::Deferred => (LeaseOutcome::LeaseDeferred, 0),
-            LeaderReply::Unknown => (LeaseOutcome::LeaseUnknown, 0),
-            LeaderReply::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
-        };
-        Ok(LeaseRenewReply { outcome: outcome.into(), ttl })
     }
 }
 
@@ -43,18 +30,12 @@ impl Lessor for PeerPort {
     ) -> Result<Response<LeaseRenewReply>, Status> {
         let request = request.into_inner();
         self.member.check_address(request.address.as_ref())?;
-        Ok(Response::new(self.renew_lease(request.id, WhenSlow::Wait).await?))
-    }
-
-    async fn renew_batch(
-        &self,
-        request: Request<LeaseRenewBatchRequest>,
-    ) -> Result<Response<LeaseRenewBatchReply>, Status> {
-        let LeaseRenewBatchRequest { address, ids } = request.into_inner();
-        self.member.check_address(address.as_ref())?;
-        // The renewals run concurrently, so they share one round to the quorum.
-        let renewals = ids.into_iter().map(|id| self.renew_lease(id, WhenSlow::Defer));
-        Ok(Response::new(LeaseRenewBatchReply { replies: try_join_all(renewals).await? }))
+        let (outcome, ttl) = match renew::renew_here(&self.member, request.id).await? {
+            LeaderReply::NotLeader => (LeaseOutcome::LeaseNotLeader, 0),
+            LeaderReply::Unknown => (LeaseOutcome::LeaseUnknown, 0),
+            LeaderReply::Known(ttl) => (LeaseOutcome::LeaseFound, ttl),
+        };
+        Ok(Response::new(LeaseRenewReply { outcome: outcome.into(), ttl }))
     }
 
     async fn time_to_live(

@@ -54,8 +54,7 @@ fn warning(quota: &Quota, compaction: &AutoCompaction) -> &'static str {
 
 pub(crate) async fn delete(call: Call, prefix: Prefix) -> Result<Deletion> {
     check_prefix(&prefix.prefix)?;
-    // Check that the quota exists first. Proposing any quota command can raise the cluster's protocol level,
-    // which shuts out older kvd releases.
+    // Without a quota there is nothing to propose, so this works below the protocol level of quotas too.
     call.member.read_barrier().await?;
     if call.member.store.usage(&prefix.prefix).is_none() {
         return Ok(Deletion { existed: false });

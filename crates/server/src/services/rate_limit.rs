@@ -36,8 +36,7 @@ pub(crate) async fn set(call: Call, limit: RateLimit) -> Result<RateLimit> {
 
 pub(crate) async fn delete(call: Call, limit: RateLimit) -> Result<Deletion> {
     let limit = RateLimit { requests: None, bytes: None, ..canonical(limit)? };
-    // Check that the limit exists first. Proposing any rate limit command can raise the cluster's protocol
-    // level, which shuts out older kvd releases.
+    // Without a limit there is nothing to propose, so this works below the protocol level of limits too.
     call.member.read_barrier().await?;
     if call.member.store.table_get(Table::RateLimits, &rate_limits::key(&limit)).is_none() {
         return Ok(Deletion { existed: false });

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvd_api::health::NOT_A_MEMBER_YET;
 use kvd_autopilot::bootstrap::{PeerIdentity, Round};
 use kvd_autopilot::status::{Phase, Seen, Status};
 use kvd_gateway::{AutopilotPeer, MemberError, Waiting};
@@ -12,6 +11,8 @@ use kvd_server::features::autopilot::DesiredReading;
 use parking_lot::Mutex;
 
 use super::early::{BootstrapServer, Ports};
+
+const NOT_A_MEMBER_YET: &str = "this process is not a member yet";
 
 /// The identity and status that the ports serve during the bootstrap. The bootstrapper updates them.
 #[derive(Debug, Default)]

@@ -43,6 +43,14 @@ fn a_released_cluster_is_updated() -> Result<()> {
 
 #[test]
 #[ignore = "requires exclusive use of the machine: make kubernetes"]
+fn stale_dns_fails_no_write_of_a_released_cluster() -> Result<()> {
+    kvd_tests::programs::released()?;
+    let name = "stale_dns_fails_no_write_of_a_released_cluster";
+    in_cluster(name, &[("DNS_SECONDS", "30")], || session::run("stale-dns"))
+}
+
+#[test]
+#[ignore = "requires exclusive use of the machine: make kubernetes"]
 fn a_new_installation_returns_by_itself() -> Result<()> {
     in_cluster("a_new_installation_returns_by_itself", &[], || session::run("chart"))
 }

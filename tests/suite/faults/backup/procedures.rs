@@ -191,7 +191,7 @@ impl Machines {
         }
         self.add_others().await?;
         self.retry("kvctl doctor").await?;
-        self.retry(printed::command(BACKUP, "kvctl upgrade finalize")?).await?;
+        self.retry(&has_released_level()).await?;
         self.set(0, "restore-from: ''\nrestore-history: ''")
     }
 
@@ -265,6 +265,12 @@ impl Machines {
     }
 }
 
+/// Returns a command that succeeds once the cluster has the last release's protocol level.
+fn has_released_level() -> String {
+    let level = kvd_api::PREVIOUS_PROTOCOL_LEVEL;
+    format!("kvctl upgrade status -w json | grep '\"protocol_level\": *{level}'")
+}
+
 #[tokio::test]
 async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() -> Result<()> {
     let mut machines = Machines::start("").await?;
@@ -291,10 +297,11 @@ async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() 
     let advice = machines.run_on_all(restore)?;
     ensure!(advice.contains(&machines.localize(1, "kvd2 is in /var/lib/kvd.")), "{advice}");
     ensure!(!advice.contains("force-new-cluster"), "{advice}");
-    printed::command(&advice, "kvctl upgrade finalize")?;
+    ensure!(!advice.contains("finalize"), "{advice}");
     ensure!(advice.contains("`chown -R kvd: ") == rustix::process::geteuid().is_root(), "{advice}");
     machines.run_on_all(start)?;
     machines.retry(finish).await?;
+    machines.retry(&has_released_level()).await?;
     machines.retry("kvctl get app/color --rev=1000000000 2>&1 | grep compacted").await?;
     machines.check().await
 }
@@ -375,8 +382,8 @@ async fn a_stopped_etcd_is_migrated() -> Result<()> {
     machines.set(0, "initial-cluster: kvd1=http://10.0.0.1:2380")?;
     copy_dir(&etcd.members[0].data_dir(), &machines.path(0, "etcd"))?;
     let [migrate] = blocks(MIGRATION, "Move from a stopped etcd")?;
-    let advice = machines.run(0, migrate)?;
-    machines.retry(printed::command(&advice, "kvctl upgrade finalize")?).await?;
+    machines.run(0, migrate)?;
+    machines.retry(&has_released_level()).await?;
     machines.check().await
 }
 

@@ -1,6 +1,6 @@
 //! A cluster of an earlier version (`KVD_RELEASED`) gets a rolling upgrade, with an old or a new backup.
-//! An upgrade from a lower protocol level has to be finalized. The last release may have
-//! [`PREVIOUS_PROTOCOL_LEVEL`] or [`PROTOCOL_LEVEL`].
+//! An upgrade from a lower protocol level has to be finalized. The last release has
+//! [`PREVIOUS_PROTOCOL_LEVEL`], which may equal [`PROTOCOL_LEVEL`].
 
 use std::path::Path;
 use std::time::Duration;
@@ -140,6 +140,7 @@ async fn an_upgrade_can_be_rolled_back_until_it_raises_the_level() -> Result<()>
         Cluster::start_program(Some(&old), 3, &[&to, "--backup-interval=200ms"]).await?;
     // The founders raise the cluster to their own level.
     let status = wait_upgrade_status(&cluster, "finalized: only releases").await?;
+    ensure!(status.contains(&format!("level {PREVIOUS_PROTOCOL_LEVEL} ")), "{status}");
     let has_same_level = status.starts_with(&finalized_status());
     if !has_same_level {
         restart_with(&mut cluster, 0, None).await?;
@@ -164,29 +165,11 @@ async fn an_upgrade_can_be_rolled_back_until_it_raises_the_level() -> Result<()>
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn an_operator_can_finalize_once_all_members_are_upgraded() -> Result<()> {
-    let old = programs::older()?.join("kvd");
-    let mut cluster = Cluster::start_program(Some(&old), 3, &[]).await?;
-    restart_with(&mut cluster, 0, None).await?;
-    wait_upgrade_status(&cluster, "supports level 0").await?;
-    ensure!(Kvctl::of(&cluster.members[0]).succeed(&["upgrade", "finalize"]).is_err());
-    for index in 1..3 {
-        restart_with(&mut cluster, index, None).await?;
-    }
-    wait_upgrade_status(&cluster, "All members are upgraded").await?;
-    // A quota raises the level, but must not finalize the upgrade.
-    Kvctl::of(&cluster.members[0]).succeed(&["quota", "set", "a/", "--keys=5"])?;
-    wait_upgrade_status(&cluster, "or wait 23h").await?;
-    finalize(&cluster)
-}
-
 /// Founds a cluster with two members of the last release, upgrades them, and only then starts the third.
-/// Its absence keeps the level low, so the upgrade needs finalizing whichever level that release has.
-async fn upgrade_with_a_late_founder() -> Result<Cluster> {
+/// Until then, its absence keeps the level at 0.
+async fn upgrade_with_a_late_founder(arguments: &[&str]) -> Result<Cluster> {
     let old = programs::released()?.join("kvd");
-    let mut cluster = Cluster::prepare(3, &[])?;
+    let mut cluster = Cluster::prepare(3, arguments)?;
     let founders = cluster.initial_cluster().to_owned();
     for member in &mut cluster.members[..2] {
         member.set_program(Some(&old));
@@ -198,33 +181,44 @@ async fn upgrade_with_a_late_founder() -> Result<Cluster> {
         cluster.members[index].set_program(None);
         cluster.restart(index).await?;
     }
+    let refusal = Kvctl::patient(&cluster.members[0]).fail(&["upgrade", "finalize"])?;
+    ensure!(refusal.contains("start or remove it"), "{refusal}");
     cluster.restart(2).await?;
+    wait::until("the last release's level", DEADLINE, || async {
+        let level = cluster.members[0].metric("kvd_protocol_level")?;
+        ensure!(level == f64::from(PREVIOUS_PROTOCOL_LEVEL), "level {level}");
+        Ok(())
+    })
+    .await?;
     Ok(cluster)
+}
+
+/// Returns `pending` if an upgrade from the last release must be finalized, and otherwise the final status.
+fn status_before_finalizing(pending: &str) -> String {
+    if PREVIOUS_PROTOCOL_LEVEL < PROTOCOL_LEVEL { pending.to_owned() } else { finalized_status() }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn an_upgrade_is_finalized_by_itself_unless_a_member_forbids_it() -> Result<()> {
-    let mut cluster = upgrade_with_a_late_founder().await?;
-    for (index, wait) in ["0", "1ms", "1ms"].into_iter().enumerate() {
-        cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after", wait]);
+async fn a_member_can_forbid_only_a_level_above_that_of_the_last_release() -> Result<()> {
+    const NEVER: &str = "--auto-finalize-upgrade-after=0";
+    let mut cluster = upgrade_with_a_late_founder(&[NEVER]).await?;
+    for index in [1, 2, 0] {
+        wait_upgrade_status(&cluster, &status_before_finalizing(NEVER)).await?;
+        cluster.members[index].add_arguments(&["--auto-finalize-upgrade-after=1ms"]);
         restart_with(&mut cluster, index, None).await?;
     }
-    serve_under_each_leader(&cluster, &Histories::new()).await?;
-    wait_upgrade_status(&cluster, "--auto-finalize-upgrade-after=0").await?;
-    cluster.members[0].add_arguments(&["--auto-finalize-upgrade-after=1s"]);
-    restart_with(&mut cluster, 0, None).await?;
     wait_upgrade_status(&cluster, &finalized_status()).await?;
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs KVD_RELEASED"]
-async fn a_founder_that_starts_empty_during_an_upgrade_does_not_finalize_it() -> Result<()> {
-    let cluster = upgrade_with_a_late_founder().await?;
+async fn a_founder_that_starts_empty_during_an_upgrade_allows_the_rollback() -> Result<()> {
+    let mut cluster = upgrade_with_a_late_founder(&[]).await?;
     serve_under_each_leader(&cluster, &Histories::new()).await?;
-    wait_upgrade_status(&cluster, "or wait 23h").await?;
-    Ok(())
+    wait_upgrade_status(&cluster, &status_before_finalizing("or wait 23h")).await?;
+    restart_with(&mut cluster, 2, Some(&programs::released()?.join("kvd"))).await
 }
 
 /// Lets each member lead while clients use all of them. Returns the checked histories.

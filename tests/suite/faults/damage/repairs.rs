@@ -10,9 +10,9 @@ use kvd_tests::member::Member;
 use kvd_tests::panics;
 use kvd_tests::relay::Network;
 use kvd_tests::wait::{self, DEADLINE, LONG_DEADLINE};
-use kvd_tests::{damage, http, printed, programs};
+use kvd_tests::{damage, http, printed};
 
-use super::{FLAGS, NEEDLE, break_structure, fill, filled, read_all, store_dir, until_repaired};
+use super::{FLAGS, NEEDLE, fill, filled, read_all, store_dir, until_repaired};
 
 async fn member_ids(member: &Member) -> Result<Vec<u64>> {
     let list = member.cluster().await?.member_list(MemberListRequest::default()).await?;
@@ -155,20 +155,6 @@ async fn the_doctor_names_a_member_in_repair_and_its_remedy_ends_the_repair() ->
         Ok(())
     })
     .await
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs KVD_OLDER"]
-async fn an_older_member_abstains_and_another_one_sends_its_store() -> Result<()> {
-    let mut cluster = Cluster::prepare(3, &FLAGS)?;
-    cluster.members[1].set_program(Some(&programs::older()?.join("kvd")));
-    cluster.start_all().await?;
-    fill(&cluster).await?;
-    cluster.members[0].terminate(DEADLINE).await?;
-    break_structure(&cluster.members[0])?;
-    cluster.spawn(0)?;
-    until_repaired(&cluster.members[0], 1).await?;
-    cluster.equal_hashes(DEADLINE).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -47,7 +47,7 @@ impl SurvivingMember {
         self.metric_value(LOG_LAST_INDEX_METRIC).max(self.commit_index())
     }
 
-    /// Returns true for an older kvd, which does not report the end of its log.
+    /// Returns true for a kvd member that reports no end of its log.
     fn is_kvd_without_last_index(&self) -> bool {
         self.metric_value("kvd_build_info") > 0 && self.metric_value(LOG_LAST_INDEX_METRIC) == 0
     }

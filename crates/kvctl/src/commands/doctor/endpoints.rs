@@ -56,7 +56,7 @@ struct EndpointProbe {
 #[derive(PartialEq)]
 enum ProcessIdentity {
     Nonce(f64),
-    /// The process's start time, used for etcd and for kvd up to 0.4.0, which report no nonce. It is less
+    /// The process's start time, used for etcd, which reports no nonce. It is less
     /// reliable: under a CPU emulator, the threads of one process report different start times.
     StartTime(f64),
 }

@@ -74,8 +74,7 @@ impl MemberSettings {
         MemberSettings { name: contact.name(), metrics }
     }
 
-    /// Returns true if the member reports its settings. etcd, kvd up to 0.3.0, and unreachable members do
-    /// not.
+    /// Returns true if the member reports its settings. etcd and unreachable members do not.
     fn exposes_settings(&self) -> bool {
         self.metrics.samples_with_label("kvd_setting_enabled", "setting").next().is_some()
     }
@@ -185,8 +184,8 @@ fn check_production_settings(
             members,
             |it| !it.exposes_settings(),
             "the compaction, backup and TLS settings cannot be checked",
-            "Only running kvd members newer than 0.3.0 report their settings. Start or upgrade these \
-             members, or check their settings by hand.",
+            "Only running kvd members report their settings. Start these members, or check their settings by \
+             hand.",
         ),
         report_affected_members(
             members,
@@ -218,27 +217,14 @@ fn check_production_settings(
 
 /// Checks that the peer port rejects client certificates. That port enforces no permissions, so a client that
 /// could connect to it would have access to all data.
-fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> impl Iterator<Item = Finding> {
-    let findings = [
-        report_affected_members(
-            members,
-            |it| it.setting_enabled("peer_trusts_clients") == Some(true),
-            "the peer port admits client certificates, whose holders can read and write all data there",
-            "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart \
-             one member at a time. Or give the peers a CA of their own.",
-        ),
-        report_affected_members(
-            members,
-            |it| {
-                it.setting_enabled("peer_mtls") == Some(true)
-                    && it.setting_enabled("peer_trusts_clients").is_none()
-            },
-            "cannot check whether the peer port admits client certificates",
-            "Upgrade these members to kvd 0.6.0 or later, or check by hand that they have \
-             --peer-cert-allowed-cn or a separate peer CA.",
-        ),
-    ];
-    findings.into_iter().flatten()
+fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> Option<Finding> {
+    report_affected_members(
+        members,
+        |it| it.setting_enabled("peer_trusts_clients") == Some(true),
+        "the peer port admits client certificates, whose holders can read and write all data there",
+        "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart one \
+         member at a time. Or give the peers a CA of their own.",
+    )
 }
 
 async fn check_authentication(client: &Client) -> Option<Finding> {

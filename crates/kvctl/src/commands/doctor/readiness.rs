@@ -52,7 +52,7 @@ fn should_be_ready(member: &MemberView) -> bool {
     let mut bad_conditions = member.conditions().iter().filter(|it| it.state() == State::Bad);
     member.votes()
         && member.presence.status().is_some()
-        && member.inspection.caller_with_small_answers().is_none()
+        && member.inspection.small_answers_to.is_none()
         && !bad_conditions.any(|it| {
             it.is_any(&READINESS_CONDITION_NAMES) || it.reported_fault() == Fault::StalledDisk
         })

@@ -88,8 +88,8 @@ async fn fetch_findings_of_learner(client: &Client) -> Option<Vec<Finding>> {
     }
     #[derive(serde::Deserialize)]
     struct ListedFinding {
-        /// The problem without its symptoms. Versions up to 0.10.0 do not separate them.
-        cause: Option<String>,
+        /// The problem without its symptoms.
+        cause: String,
         #[serde(flatten)]
         finding: Finding,
     }
@@ -98,10 +98,10 @@ async fn fetch_findings_of_learner(client: &Client) -> Option<Vec<Finding>> {
     }
     let (_, page) = client.user_page("/v1/members?findings").await.ok()?;
     let page = serde_json::from_slice::<MembersPage>(&page).ok()?;
-    let findings = page.findings.into_iter().map(|ListedFinding { cause, finding }| Finding {
-        problem: cause.unwrap_or(finding.problem),
-        ..finding
-    });
+    let findings = page
+        .findings
+        .into_iter()
+        .map(|ListedFinding { cause, finding }| Finding { problem: cause, ..finding });
     let findings = Vec::from_iter(findings);
     (!findings.is_empty()).then_some(findings)
 }

@@ -63,7 +63,7 @@ async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<
             compact_revision: reply.compact_revision,
             revision: reply.hash_revision,
             current_revision: reply.current_revision,
-            has_keys: reply.has_keys.unwrap_or(true),
+            has_keys: reply.has_keys(),
         }),
         HashOutcome::HashCompacted => Err(Refusal::Compacted),
         HashOutcome::HashFuture => Err(Refusal::Future),
@@ -72,15 +72,6 @@ async fn ask(member: &MemberContext, to: MemberId, own_hash: &HashKv) -> Result<
 
 /// Returns true if `hash` and the peer's hash can differ although both members are healthy.
 fn may_differ(store: &Store, hash: &HashKv, peer: &HashKvPeerReply) -> bool {
-    let Some(peer_has_keys) = peer.has_keys else {
-        return may_differ_from_older(store, hash);
-    };
-    (hash.compact_revision > 0 && !hash.has_keys && !peer_has_keys)
+    (hash.compact_revision > 0 && !hash.has_keys && !peer.has_keys())
         || peer.has_kept_replaced_key != store.has_kept_replaced_key()
-}
-
-/// Returns true if a healthy peer on kvd 0.2.0 or earlier could compute a different hash, because those
-/// releases treat some compacted stores differently. A mismatch then does not prove corruption.
-pub fn may_differ_from_older(store: &Store, hash: &HashKv) -> bool {
-    hash.compact_revision > 0 && (!hash.has_keys || store.may_keep_replaced_key())
 }

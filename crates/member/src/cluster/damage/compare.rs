@@ -1,8 +1,8 @@
 //! Compares the logical digest of this member with those of the others, every few seconds.
 //!
 //! Each member judges only itself. It asks all others for their digest at its own applied index, and counts
-//! each digest as a vote. Members that are unreachable, too far ahead or behind, or of an older version
-//! abstain. Learners' votes only break a tie.
+//! each digest as a vote. Members that are unreachable, or too far ahead or behind, abstain. Learners'
+//! votes only break a tie.
 //!
 //! | If the member's digest has | then the member |
 //! |---|---|
@@ -10,9 +10,8 @@
 //! | more votes than any other | continues |
 //! | as many votes as another (a *tie*) | serves no data, checks its files, and raises CORRUPT if all pass |
 //!
-//! Releases up to 0.2.0 lose a [replaced key](kvd_mvcc::Store::has_kept_replaced_key). Members that run them
-//! therefore abstain once another member has kept such a key, and that member wins a tie against one that was
-//! upgraded later.
+//! A store that 0.2.0 or earlier has compacted may lack a
+//! [replaced key](kvd_mvcc::Store::has_kept_replaced_key), so a member that has kept one wins a tie.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -74,8 +73,8 @@ struct Vote {
     is_learner: bool,
     is_checked: bool,
     /// Whether a compaction on the member has kept a key that kvd 0.2.0 would have lost through a bug, which
-    /// changes the hash. `None` if the member runs 0.2.0, which does not report this.
-    has_kept_replaced_key: Option<bool>,
+    /// changes the hash.
+    has_kept_replaced_key: bool,
 }
 
 /// Periodically compares a hash of this member's data with its peers'. Returns only when this member is in
@@ -182,16 +181,10 @@ async fn compare(member: &MemberContext, index: LogIndex) -> Result<DigestVerdic
         return Ok(DigestVerdict::Unknown);
     }
     let asking = others.iter().map(|other| ask(member, other, index));
-    let (reply, mut votes) = tokio::join!(answer(member, index), tasks::join_all(asking));
+    let (reply, votes) = tokio::join!(answer(member, index), tasks::join_all(asking));
     let Some(own) = vote(own, reply?) else {
         return Ok(DigestVerdict::Unknown);
     };
-    let mut kept = votes.iter().flatten().map(|it| it.has_kept_replaced_key);
-    if member.store.may_keep_replaced_key() || kept.any(|it| it == Some(true)) {
-        for vote in &mut votes {
-            vote.take_if(|it| it.has_kept_replaced_key.is_none());
-        }
-    }
     let verdict = verdict(own, &votes);
     if verdict == DigestVerdict::Minority {
         tracing::error!(index = index.0, ?own, others = ?votes, "this member's data hash is in the minority");
@@ -215,7 +208,7 @@ fn vote(member: &Member, reply: DigestReply) -> Option<Vote> {
         digest: reply.digest?,
         is_learner: member.is_learner,
         is_checked: reply.is_checked,
-        has_kept_replaced_key: reply.has_kept_replaced_key,
+        has_kept_replaced_key: reply.has_kept_replaced_key(),
     })
 }
 
@@ -246,7 +239,7 @@ fn verdict(own: Vote, others: &[Option<Vote>]) -> DigestVerdict {
         (
             same.clone().filter(|vote| !vote.is_learner).count(),
             same.clone().count(),
-            same.any(|vote| vote.has_kept_replaced_key == Some(true)),
+            same.any(|vote| vote.has_kept_replaced_key),
         )
     };
     let rivals = votes().filter(|vote| vote.digest != own.digest);
@@ -276,7 +269,7 @@ mod tests {
                     },
                     is_learner: letter.is_lowercase(),
                     is_checked: true,
-                    has_kept_replaced_key: Some(letter == 'K'),
+                    has_kept_replaced_key: letter == 'K',
                 })
             })
             .collect();

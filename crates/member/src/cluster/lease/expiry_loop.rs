@@ -142,11 +142,10 @@ impl RenewalRecording {
     }
 
     /// Once a quorum remembers lease renewal times, announces that to future leaders in the Raft log. Until
-    /// then, asks the members again periodically, because an upgrade can give them that ability.
+    /// then, asks the members again periodically.
     async fn declare_or_retry(&mut self, member: &Arc<MemberContext>, term: Term) {
         match *self {
-            RenewalRecording::Declared if member.leases.noting_term().is_some() => {}
-            RenewalRecording::Declared => *self = RenewalRecording::Missing(Instant::now()),
+            RenewalRecording::Declared => {}
             RenewalRecording::ToDeclare(renewals) => {
                 match renewals::declare(member, term, renewals).await {
                     Ok(()) => *self = RenewalRecording::Declared,
@@ -162,7 +161,7 @@ impl RenewalRecording {
                 if last_try.elapsed() < limits::LEASE_NOTE_RETRY => {}
             RenewalRecording::Missing(_) => match renewals::recall(member, term).await {
                 Some(_) => {
-                    member.leases.set_notes(term, true);
+                    member.leases.start_noting(term);
                     *self = RenewalRecording::ToDeclare(Renewals::NotedAnew);
                 }
                 None => *self = RenewalRecording::Missing(Instant::now()),

@@ -12,8 +12,6 @@ use crate::replica::raft_view::RaftView;
 /// The result of a lease request on the member that was believed to be the leader.
 pub enum LeaderReply<T> {
     NotLeader,
-    /// The request would have to wait for the log, and its caller does not want to.
-    Deferred,
     Unknown,
     Known(T),
 }
@@ -25,7 +23,6 @@ pub(super) async fn renew(member: &MemberContext, id: i64) -> Option<LeaderReply
     let reply = answer(&member.raft, to, client.renew(request)).await?;
     Some(match reply.outcome() {
         LeaseOutcome::LeaseNotLeader => LeaderReply::NotLeader,
-        LeaseOutcome::LeaseDeferred => LeaderReply::Deferred,
         LeaseOutcome::LeaseUnknown => LeaderReply::Unknown,
         LeaseOutcome::LeaseFound => LeaderReply::Known(reply.ttl),
     })
@@ -42,7 +39,7 @@ pub(super) async fn time_to_live(member: &MemberContext, id: i64, keys: bool) ->
         return TimeToLive::NotPrimary;
     };
     match reply.outcome() {
-        LeaseOutcome::LeaseNotLeader | LeaseOutcome::LeaseDeferred => TimeToLive::NotPrimary,
+        LeaseOutcome::LeaseNotLeader => TimeToLive::NotPrimary,
         LeaseOutcome::LeaseUnknown => TimeToLive::Unknown,
         LeaseOutcome::LeaseFound => {
             TimeToLive::Known { ttl: reply.ttl, granted_ttl: reply.granted_ttl, keys: reply.keys }

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvd_api::error::WireError;
-use kvd_api::pb::kvdcommandpb::Renewals;
 use kvd_base::ids::Term;
 use kvd_raft::Role;
 use kvd_state::error::{Error, Result};
@@ -16,7 +15,6 @@ use super::leader::{self, LeaderReply};
 use super::renewals;
 use crate::limits;
 use crate::replica::context::MemberContext;
-use crate::replica::lease_link::Noted;
 use crate::replica::raft_view::RaftView;
 use crate::replica::upstream::{Routed, Upstream};
 
@@ -36,8 +34,8 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
     let renewing = async {
         loop {
             if member.raft.is_leader() {
-                match renew_here(member, id, WhenSlow::Wait).await? {
-                    LeaderReply::NotLeader | LeaderReply::Deferred => {}
+                match renew_here(member, id).await? {
+                    LeaderReply::NotLeader => {}
                     LeaderReply::Unknown => return Ok(None),
                     LeaderReply::Known(ttl) => return Ok(Some(ttl)),
                 }
@@ -45,7 +43,7 @@ pub async fn renew(member: &Arc<MemberContext>, id: i64) -> Result<Option<i64>> 
                 match leader::renew(member, id).await {
                     Some(LeaderReply::Unknown) => return Ok(None),
                     Some(LeaderReply::Known(ttl)) => return Ok(Some(ttl)),
-                    Some(LeaderReply::NotLeader | LeaderReply::Deferred) | None => {}
+                    Some(LeaderReply::NotLeader) | None => {}
                 }
             }
             pause(&member.raft).await;
@@ -121,19 +119,8 @@ fn out_of_time(raft: &RaftView) -> Error {
     }
 }
 
-/// The behaviour of [`renew_here`] for an unknown, expired or checkpointed lease, which needs the log.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub enum WhenSlow {
-    Wait,
-    Defer,
-}
-
 /// Renews a lease if this member is the leader. Fails if applying lags, or a required proposal fails.
-pub async fn renew_here(
-    member: &Arc<MemberContext>,
-    id: i64,
-    when_slow: WhenSlow,
-) -> Result<LeaderReply<i64>> {
+pub async fn renew_here(member: &Arc<MemberContext>, id: i64) -> Result<LeaderReply<i64>> {
     let is_known = member.leases.contains(id);
     let has_others = member.raft.subscribe().borrow().voters.len() > 1;
     // If the renewal's time will be sent to a quorum, their replies also confirm that this member leads, so
@@ -142,7 +129,6 @@ pub async fn renew_here(
     let term = match noting {
         Some(term) => Some(term),
         None if is_known => verify_leadership(member, Wait::ForQuorum).await?,
-        None if when_slow == WhenSlow::Defer => return Ok(LeaderReply::Deferred),
         None => verify_leadership(member, Wait::UntilApplied).await?,
     };
     let Some(term) = term else {
@@ -154,7 +140,7 @@ pub async fn renew_here(
             Renewal::Unknown => return Ok(LeaderReply::Unknown),
             Renewal::Renewed { ttl, to_note } => {
                 let is_sure = if to_note && has_others {
-                    note(member, id, term).await?
+                    renewals::note(member, term, id).await
                 } else {
                     noting.is_none()
                 };
@@ -165,30 +151,10 @@ pub async fn renew_here(
                 return Ok(LeaderReply::Known(ttl));
             }
             Renewal::Expired(mut settled) | Renewal::Checkpointed(mut settled) => {
-                if when_slow == WhenSlow::Defer {
-                    return Ok(LeaderReply::Deferred);
-                }
                 // Wait until the lease is revoked, its checkpoint is cleared, or this member is deposed. Each
                 // of those closes the channel.
                 while settled.changed().await.is_ok() {}
             }
-        }
-    }
-}
-
-/// Asks a quorum to remember when lease `id` was renewed, so that the renewal survives a failover. Returns
-/// false if the caller must retry, because this member no longer leads or too few members responded.
-///
-/// If too many members run a version without that ability, this writes a Raft log entry that tells future
-/// leaders not to rely on remembered times, and returns true.
-async fn note(member: &Arc<MemberContext>, id: i64, term: Term) -> Result<bool> {
-    match renewals::note(member, term, id).await {
-        Noted::Yes => Ok(true),
-        Noted::No => Ok(false),
-        Noted::Unsupported => {
-            renewals::declare(member, term, Renewals::Unnoted).await?;
-            member.leases.set_notes(term, false);
-            Ok(true)
         }
     }
 }

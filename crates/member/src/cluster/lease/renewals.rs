@@ -14,7 +14,7 @@
 //! - A lease without a record counts as renewed when the member began recording. Recording begins anew at
 //!   startup, after a membership change, and after a snapshot is installed.
 //! - The log says which leaders had their renewals recorded (`LeaseCheckpoint.renewals`). After any other
-//!   leader, such as one of an older version, every lease gets its full TTL.
+//!   leader, such as one whose recall timed out, every lease gets its full TTL.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -29,18 +29,19 @@ use kvd_raft::Node;
 use kvd_state::error::Result;
 use kvd_state::leases::renewal_times::{Recalled, RenewalTimes};
 use tokio::sync::oneshot;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use crate::limits;
 use crate::replica::context::MemberContext;
 use crate::replica::lease_link::LeaseLink;
-use crate::replica::lease_link::{self, Client, Noted, PendingRenewals};
+use crate::replica::lease_link::{self, Client, PendingRenewals};
 use crate::replica::off_thread::visit_all;
 
 /// Asks a quorum to record that this member, the leader in `term`, has renewed lease `id`.
 ///
-/// Like a read index, [`Noted::Yes`] confirms that no other member led at the time of the call.
-pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> Noted {
+/// Returns false if a leader of a later term exists, or too few members responded. Like a read index, true
+/// confirms that no other member led at the time of the call.
+pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> bool {
     let (sender, receiver) = oneshot::channel();
     let is_running = {
         let mut waiting = member.lease_link.waiting();
@@ -62,7 +63,7 @@ pub(super) async fn note(member: &Arc<MemberContext>, term: Term, id: i64) -> No
             }
         });
     }
-    receiver.await.unwrap_or(Noted::No)
+    receiver.await.unwrap_or(false)
 }
 
 /// Takes all pending lease renewals as one batch. Returns `None` if there are none. The calling task must
@@ -82,20 +83,20 @@ pub async fn is_current(node: &Node, term: Term) -> bool {
     promised.is_ok_and(|promised| promised <= term)
 }
 
-async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> Noted {
+async fn ask_to_note(member: &Arc<MemberContext>, term: Term, ids: Vec<i64>) -> bool {
     if !is_current(&member.node, term).await || !member.leases.note(term, &ids, Instant::now()) {
-        return Noted::No;
+        return false;
     }
     let request = ask_others(member, |mut client, to| {
         let request =
             LeaseNoteRequest { address: Some(member.address(to)), term: term.0, ids: ids.clone() };
         async move { client.note(request).await }
     });
-    request.quorum(|reply| reply.noted).await.0
+    request.quorum(|reply| reply.noted).await.is_some()
 }
 
 /// For a new leader, asks a quorum when each lease was last renewed. Returns `None` if too few members
-/// respond or support the request.
+/// respond.
 ///
 /// This member must be the leader in `term`, and must have applied an entry from that term.
 pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Recalled> {
@@ -106,10 +107,7 @@ pub(super) async fn recall(member: &Arc<MemberContext>, term: Term) -> Option<Re
             LeaseRecallRequest { address: Some(member.address(to)), term: term.0, index: index.0 };
         async move { client.recall(request).await }
     });
-    let (outcome, replies) = request.quorum(|reply| reply.known).await;
-    if outcome != Noted::Yes {
-        return None;
-    }
+    let replies = request.quorum(|reply| reply.known).await?;
     let now = Instant::now();
     let mut last_noted = replies.iter().map(|reply| Term(reply.noted));
     Some(Recalled {
@@ -173,21 +171,17 @@ where
 }
 
 impl<T> QuorumRequest<T> {
-    /// Waits until a quorum has agreed, this member included, or cannot agree any more.
-    async fn quorum(mut self, agrees: impl Fn(&T) -> bool) -> (Noted, Vec<T>) {
+    /// Waits until a quorum has agreed, this member included, and returns the replies. Returns `None` once no
+    /// quorum can agree any more.
+    async fn quorum(mut self, agrees: impl Fn(&T) -> bool) -> Option<Vec<T>> {
         let mut replies = Vec::new();
-        let mut unsupported = 0;
         while replies.len() < self.needed {
-            match self.answers.next().await {
-                Some(Ok(Ok(reply))) if agrees(reply.get_ref()) => replies.push(reply.into_inner()),
-                Some(Ok(Err(status))) if status.code() == Code::Unimplemented => unsupported += 1,
-                Some(_) => {}
-                None if replies.len() + unsupported >= self.needed => {
-                    return (Noted::Unsupported, replies);
-                }
-                None => return (Noted::No, replies),
+            if let Ok(Ok(reply)) = self.answers.next().await?
+                && agrees(reply.get_ref())
+            {
+                replies.push(reply.into_inner());
             }
         }
-        (Noted::Yes, replies)
+        Some(replies)
     }
 }

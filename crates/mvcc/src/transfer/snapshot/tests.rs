@@ -64,8 +64,6 @@ fn save(reader: &mut SnapshotReader, dir: &Path) -> PathBuf {
         assert!(!chunk.is_empty() && chunk.len() <= CHUNK_BYTES);
         file.write_all(&chunk).expect("write");
     }
-    let written = std::fs::read(&path).expect("read");
-    assert_eq!(reader.checksum(), crc32c::crc32c(&written));
     path
 }
 

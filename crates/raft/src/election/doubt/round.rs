@@ -16,9 +16,6 @@ pub(super) struct Response {
     pub(super) last: Option<LogId>,
     /// The last entry that the member is known to have synced. Set only if it may have lost entries itself.
     pub(super) synced: Option<LogId>,
-    /// True if the member runs an older version of kvd, which as leader cannot catch up a follower that has
-    /// lost entries.
-    pub(super) is_old: bool,
     /// False if the member runs an older version of kvd, which does not report the membership configurations
     /// that it knows.
     pub(super) reports_memberships: bool,
@@ -69,7 +66,7 @@ impl Round {
     }
 
     /// Returns the response of a member that leads in `term` or a later term.
-    pub(super) fn leader(&self, term: u64) -> Option<&Response> {
+    fn leader(&self, term: u64) -> Option<&Response> {
         self.responses.values().find(|it| it.leads && it.term >= term)
     }
 

@@ -211,7 +211,7 @@ impl Position {
         while let Err(error) = result {
             let lease_id = format!("{:016x}", self.entry.lease);
             tracing::debug!(lease_id, %error, "cannot delete a waiter's key");
-            if !member.request_level(REWRITE_PROTOCOL_LEVEL) || self.is_gone(member) {
+            if !member.has_level(REWRITE_PROTOCOL_LEVEL) || self.is_gone(member) {
                 return;
             }
             tokio::select! {
@@ -265,6 +265,6 @@ impl Position {
 /// member.
 fn all_servers_rewrite(member: &MemberContext) -> bool {
     member.upstream.is_data_ours()
-        && (member.request_level(REWRITE_PROTOCOL_LEVEL)
+        && (member.has_level(REWRITE_PROTOCOL_LEVEL)
             || member.node.all_peers_support(REWRITE_PROTOCOL_LEVEL))
 }
