@@ -78,8 +78,12 @@ impl Count {
         let rpc = &head.rpc;
         let tracer = host.tracer.as_ref();
         let span = tracer.and_then(|it| it.start_call_span(rpc.path, head.traceparent.as_ref()));
+        let mut open = rpc.counters.start_call(peer.address);
+        if head.is_from_web_ui {
+            open.attribute_to_web_ui();
+        }
         Count {
-            open: rpc.counters.start_call(peer.address),
+            open,
             line: PendingRecord::begin(&host.member.audit, rpc.path, peer),
             span: span.map(Box::new),
             tracked_request: None,

@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use prometheus::{
@@ -54,6 +55,9 @@ pub struct RpcCounters {
     /// The counters of finished calls, indexed by gRPC status code.
     handled: Vec<IntCounter>,
     handling: Option<Histogram>,
+    /// The started and the failed calls that came from the web UI, whose charts leave them out.
+    web_ui_started: AtomicU64,
+    web_ui_failed: AtomicU64,
     received_bytes: IntCounter,
     sent_bytes: IntCounter,
     slow: Arc<SlowLog>,
@@ -65,20 +69,32 @@ impl RpcCounters {
         self.is_stream
     }
 
-    /// Returns the number of calls that have started.
-    pub(super) fn started_calls(&self) -> u64 {
-        self.started.get()
+    /// Returns the number of calls that the web UI has started.
+    pub(super) fn web_ui_calls(&self) -> u64 {
+        self.web_ui_started.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of calls that have failed, excluding those that the client cancelled.
+    /// Returns the number of calls that other clients than the web UI have started.
+    pub(super) fn started_calls(&self) -> u64 {
+        self.started.get().saturating_sub(self.web_ui_calls())
+    }
+
+    /// Returns how many of those calls have failed, excluding those that the client cancelled.
     pub(super) fn failed_calls(&self) -> u64 {
-        self.handled[Code::Unknown as usize..].iter().map(IntCounter::get).sum()
+        let failed: u64 = self.handled[Code::Unknown as usize..].iter().map(IntCounter::get).sum();
+        failed.saturating_sub(self.web_ui_failed.load(Ordering::Relaxed))
     }
 
     /// Counts the start of a call from `remote`. `None` stands for a Unix socket.
     pub fn start_call(self: &Arc<Self>, remote: Option<SocketAddr>) -> OpenCall {
         self.started.inc();
-        OpenCall { method: Arc::clone(self), start: Instant::now(), remote, is_handled: false }
+        OpenCall {
+            method: Arc::clone(self),
+            start: Instant::now(),
+            remote,
+            is_handled: false,
+            is_from_web_ui: false,
+        }
     }
 
     /// Counts calls that were refused for overload without being started.
@@ -106,12 +122,19 @@ pub struct OpenCall {
     start: Instant,
     remote: Option<SocketAddr>,
     is_handled: bool,
+    is_from_web_ui: bool,
 }
 
 impl OpenCall {
     /// The counters of the RPC.
     pub fn method(&self) -> &Arc<RpcCounters> {
         &self.method
+    }
+
+    /// Leaves the call out of the web UI's charts. The Prometheus metrics still count it.
+    pub fn attribute_to_web_ui(&mut self) {
+        self.is_from_web_ui = true;
+        self.method.web_ui_started.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Counts the end of the call.
@@ -121,6 +144,9 @@ impl OpenCall {
         }
         let method = &self.method;
         method.handled[code as usize].inc();
+        if self.is_from_web_ui && !matches!(code, Code::Ok | Code::Cancelled) {
+            method.web_ui_failed.fetch_add(1, Ordering::Relaxed);
+        }
         let took = self.start.elapsed();
         if let Some(histogram) = &method.handling {
             histogram.observe(took.as_secs_f64());
@@ -226,6 +252,8 @@ impl MetricFamilies {
                 .map(|code| self.handled.with_label_values(&[kind, service, method, *code]))
                 .collect(),
             handling: self.handling.as_ref().map(|family| family.with_label_values(&labels)),
+            web_ui_started: AtomicU64::new(0),
+            web_ui_failed: AtomicU64::new(0),
             received_bytes: self.received_bytes.clone(),
             sent_bytes: self.sent_bytes.clone(),
             slow: Arc::clone(&self.slow),

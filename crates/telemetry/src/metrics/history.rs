@@ -81,13 +81,15 @@ impl Metrics {
         use MetricValue::{Counter, Gauge, Histogram};
         let requests = self.rpcs.values().map(|it| it.started_calls()).sum::<u64>();
         let errors = self.rpcs.values().map(|it| it.failed_calls()).sum::<u64>();
+        let web_ui_ranges =
+            self.rpcs.get("/etcdserverpb.KV/Range").map_or(0, |it| it.web_ui_calls());
         let (cpu_seconds, resident_bytes) = process::cpu_and_resident_memory();
         let measures = vec![
             ("requests", Counter(requests as f64)),
             ("errors", Counter(errors as f64)),
             ("latency", Histogram(sum_buckets(&self.request_duration))),
             ("puts", Counter(self.mvcc_put.get() as f64)),
-            ("ranges", Counter(self.mvcc_range.get() as f64)),
+            ("ranges", Counter(self.mvcc_range.get() as f64 - web_ui_ranges as f64)),
             ("proposals_pending", read_gauge(&self.proposals_pending)),
             ("log_sync", Histogram(sum_buckets(&self.wal_fsync))),
             ("store_commit", Histogram(sum_buckets(&self.backend_commit))),
@@ -120,19 +122,17 @@ impl SampleHistory {
     fn sample_since_last_reading(&self, reading: &MetricsReading) -> Option<ChartSample> {
         let before = self.last_reading.as_ref()?;
         let span = reading.taken_at.duration_since(before.taken_at);
-        let values =
-            before.measures.iter().zip(&reading.measures).map(|((_, old), (_, new))| {
-                match (old, new) {
-                    (MetricValue::Counter(old), MetricValue::Counter(new)) => {
-                        (new - old) / span.as_secs_f64()
-                    }
-                    (MetricValue::Histogram(old), MetricValue::Histogram(new)) => {
-                        p99_between(old, new)
-                    }
-                    (_, MetricValue::Gauge(value)) => *value,
-                    _ => f64::NAN,
+        let values = before.measures.iter().zip(&reading.measures).map(|((_, old), (_, new))| {
+            match (old, new) {
+                (MetricValue::Counter(old), MetricValue::Counter(new)) => {
+                    // A count that excludes the web UI's calls can dip while one of them is in flight.
+                    (new - old).max(0.0) / span.as_secs_f64()
                 }
-            });
+                (MetricValue::Histogram(old), MetricValue::Histogram(new)) => p99_between(old, new),
+                (_, MetricValue::Gauge(value)) => *value,
+                _ => f64::NAN,
+            }
+        });
         (span >= RATE_INTERVAL_MIN).then(|| ChartSample {
             taken_at: reading.taken_at,
             values: values.map(|value| value as f32).collect(),
