@@ -222,6 +222,8 @@ pub(crate) async fn respond(
     let lines = lines(transcoder, transport, output, first, replies);
     let mut response = Response::new(Body::from_stream(lines));
     set_headers(&mut response);
+    // By default, nginx holds back the events of a watch until they fill its buffer.
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
     response
 }
 
