@@ -206,6 +206,21 @@ impl Browser {
         Ok(())
     }
 
+    /// Double-clicks the first element that matches the selector with the mouse, and waits for `between`
+    /// before the second click.
+    pub fn double_click(&self, selector: &str, between: Duration) -> Result<()> {
+        let element = self.eval(&format!("document.querySelector({})", json!(selector)))?;
+        let down = json!({ "type": "pointerDown", "button": 0 });
+        let up = json!({ "type": "pointerUp", "button": 0 });
+        let steps = json!([
+            { "type": "pointerMove", "origin": element, "x": 0, "y": 0 },
+            down, up, { "type": "pause", "duration": between.as_millis() }, down, up,
+        ]);
+        let mouse = json!({ "type": "pointer", "id": "mouse", "actions": steps });
+        self.post("actions", &json!({ "actions": [mouse] }))?;
+        Ok(())
+    }
+
     fn devtools(&self, command: &str, parameters: &Value) -> Result<Value> {
         let body = json!({ "cmd": command, "params": parameters });
         self.post("goog/cdp/execute", &body)

@@ -1,7 +1,7 @@
 // What a tenant may use: its keys, its rate limit and its quotas.
 // @ts-check
 
-import { escape, sizeLike } from './bytes.js';
+import { decimalSize, escape } from './bytes.js';
 import { h, plural } from './dom.js';
 import { rangeLink } from './keys.js';
 import { KIND_NAMES, describe } from './permissions.js';
@@ -54,6 +54,6 @@ function describeRate(limit) {
   if (!limit) return 'not known';
   const rates = [];
   if (limit.requests !== null) rates.push(plural(limit.requests, 'request'));
-  if (limit.bytes !== null) rates.push(sizeLike(limit.bytes, limit.bytes));
+  if (limit.bytes !== null) rates.push(decimalSize(limit.bytes));
   return rates.length ? `${rates.join(' and ')} per second on each member` : 'none for this user';
 }

@@ -10,6 +10,8 @@ const NEEDS_USER = /^v[13]\/(?!auth\/(authenticate|status)|history|autopilot)/;
 /** The paths that views poll. After a 429 from one of them, all of them pause for `BACK_OFF_MS`. */
 const POLLED = /^v1\/(members|quotas|backup|busiest)|^v3\/(auth\/status|lease\/(leases|timetolive))/;
 const BACK_OFF_MS = 15_000;
+/** The paths at which the member itself answers with 503 and a plain text. */
+const PROBES = /^(health|readyz)/;
 
 /** The endpoints of this port: { gateway, autopilot, version }. */
 export const port = { gateway: false, autopilot: false, version: '' };
@@ -17,6 +19,7 @@ export const port = { gateway: false, autopilot: false, version: '' };
 /** The gRPC codes that the page handles. */
 const UNAUTHENTICATED = 16;
 const PERMISSION_DENIED = 7;
+const UNAVAILABLE = 14;
 
 export class ApiError extends Error {
   /** `status` is 0 if there was no answer. */
@@ -24,6 +27,8 @@ export class ApiError extends Error {
     super(message);
     this.status = status;
     this.code = code;
+    /** True if a write has failed in a way that leaves open whether it was applied. */
+    this.isUnsure = false;
   }
 
   /** True if signing in (again) may help. */
@@ -39,7 +44,13 @@ export class ApiError extends Error {
   }
 
   get throttled() {
-    return this.status === 429;
+    // A full store and a full quota have the same status.
+    return this.status === 429 && (this.code === null || /too many requests/.test(this.message));
+  }
+
+  /** True if the connection, the member or the cluster has failed, rather than refused the request. */
+  get interrupted() {
+    return this.unreachable || this.status >= 499 || this.code === UNAVAILABLE;
   }
 
   get tooLarge() {
@@ -67,11 +78,19 @@ export function isAborted(error) {
 
 /** Returns an error's text for the user. */
 export function explain(error) {
+  return error?.isUnsure ? `The outcome is unknown. ${describe(error)}` : describe(error);
+}
+
+function describe(error) {
   if (!(error instanceof ApiError)) return error?.message || String(error);
   if (error.needsUser) return 'Sign in to see this.';
   if (error.denied) return `Permission denied: none of your roles allows this. ${error.hint ?? ''}`.trim();
   if (error.throttled) return 'Too many requests: your user or address is at its rate limit, or the member is overloaded.';
   if (error.compacted) return 'That revision was compacted, so it cannot be read any more.';
+  if (/database space exceeded$/.test(error.message)) return 'The store is full. The view Cluster shows how to free space.';
+  if (/invalid auth management/.test(error.message)) {
+    return 'While authentication is on, the user root must exist and keep the role root. Turn authentication off first.';
+  }
   if (/no leader|request timed out|deadline exceeded/.test(error.message)) {
     return 'The cluster did not respond in time. Check that a majority of its members is reachable.';
   }
@@ -115,7 +134,8 @@ async function send(path, init, signal, timeout = TIMEOUT_MS) {
     throw demand;
   }
   if (POLLED.test(path) && performance.now() < pausedUntil) throw new ApiError(429, null, 'too many requests');
-  const headers = { ...init.headers };
+  // The mark keeps the page's own calls out of its charts.
+  const headers = { ...init.headers, 'Grpc-Metadata-Kvd-Web-Ui': '1' };
   if (token !== null) headers.Authorization = token;
   const limits = timeout ? [AbortSignal.timeout(timeout)] : [];
   if (signal) limits.push(signal);
@@ -128,14 +148,27 @@ async function send(path, init, signal, timeout = TIMEOUT_MS) {
       credentials: 'same-origin',
       redirect: 'error',
     });
+    if (isProxyError(response, path)) throw new Error(`HTTP status ${response.status}`);
     listeners.answered(true);
     if (response.status === 429 && POLLED.test(path)) pausedUntil = performance.now() + BACK_OFF_MS;
     return response;
-  } catch (error) {
+  } catch {
     if (signal?.aborted) throw new DOMException('left', 'AbortError');
     listeners.answered(false);
-    throw new ApiError(0, 14, 'This member is not responding.');
+    throw new ApiError(0, UNAVAILABLE, 'This member is not responding.');
   }
+}
+
+/** Returns true if a proxy has answered because it cannot reach the member. */
+function isProxyError({ status, headers }, path) {
+  const type = headers.get('Content-Type') ?? '';
+  const isFailedProbe = status === 503 && PROBES.test(path) && !type.includes('html');
+  return status >= 502 && !type.includes('json') && !isFailedProbe;
+}
+
+/** Returns the error for a response whose body has broken off. */
+function brokenOff(signal) {
+  return signal?.aborted ? new DOMException('left', 'AbortError') : new ApiError(0, UNAVAILABLE, 'The connection was lost.');
 }
 
 function failure(status, text) {
@@ -146,7 +179,7 @@ function failure(status, text) {
     // Not an error of the gateway, but a line of text.
   }
   body = body?.error ?? body;
-  const message = body?.message || text.trim() || `HTTP status ${status}`;
+  const message = body?.message || (/^\s*(<|$)/.test(text) ? `The request failed with HTTP status ${status}.` : text.trim());
   const error = new ApiError(status, body?.code ?? null, message);
   if (error.needsUser) {
     demand = error;
@@ -155,33 +188,41 @@ function failure(status, text) {
   return error;
 }
 
-async function read(response) {
-  const text = await response.text();
+async function read(response, signal) {
+  const text = await response.text().catch(() => Promise.reject(brokenOff(signal)));
   if (!response.ok) throw failure(response.status, text);
   return text;
 }
 
-/** POSTs to the gateway, at /v3/`path`. Without a `timeout`, the answer may take as long as it takes. */
-export function call(path, body = {}, signal, timeout = TIMEOUT_MS) {
-  return post(`v3/${path}`, body, signal, timeout);
+/** POSTs to the gateway, at /v3/`path`. */
+export function call(path, body = {}, signal) {
+  return post(`v3/${path}`, body, signal);
+}
+
+/** As `post`, for a request that changes something. Its error says whether the outcome is unknown. A `timeout` of 0 is none. */
+export function write(path, body, timeout) {
+  return post(path, body, undefined, timeout).catch((error) => {
+    error.isUnsure = !(error instanceof ApiError) || error.interrupted;
+    throw error;
+  });
 }
 
 export async function post(path, body, signal, timeout) {
+  return JSON.parse(await read(await send(path, postOf(body), signal, timeout), signal));
+}
+
+function postOf(body) {
   const isRaw = body instanceof Uint8Array;
-  const init = {
-    method: 'POST',
-    body: isRaw ? body : JSON.stringify(body),
-    headers: { 'Content-Type': isRaw ? 'application/octet-stream' : 'application/json' },
-  };
-  return JSON.parse(await read(await send(path, init, signal, timeout)));
+  const headers = { 'Content-Type': isRaw ? 'application/octet-stream' : 'application/json' };
+  return { method: 'POST', body: isRaw ? body : JSON.stringify(body), headers };
 }
 
 export async function getJson(path, signal) {
-  return JSON.parse(await read(await send(path, { method: 'GET' }, signal)));
+  return JSON.parse(await getText(path, signal));
 }
 
 export async function getText(path, signal) {
-  return read(await send(path, { method: 'GET' }, signal));
+  return read(await send(path, { method: 'GET' }, signal), signal);
 }
 
 /** Returns a file. It may take as long as it takes. */
@@ -199,12 +240,7 @@ export async function probe(path, signal) {
 
 /** Yields the `result` of each line of a stream. Ends when the member ends the stream. */
 export async function* stream(path, body, signal) {
-  const init = {
-    method: 'POST',
-    body: JSON.stringify(body),
-    headers: { 'Content-Type': 'application/json' },
-  };
-  const response = await send(`v3/${path}`, init, signal, 0);
+  const response = await send(`v3/${path}`, postOf(body), signal, 0);
   if (!response.ok) throw failure(response.status, await response.text());
   const reader = response.body.getReader();
   const decoder = new TextDecoder();
@@ -226,16 +262,14 @@ export async function* stream(path, body, signal) {
       }
     }
   } catch (error) {
-    if (signal?.aborted) throw new DOMException('left', 'AbortError');
-    if (error instanceof ApiError || error instanceof SyntaxError) throw error;
-    throw new ApiError(0, 14, 'The connection was lost.');
+    throw error instanceof ApiError && !signal?.aborted ? error : brokenOff(signal);
   } finally {
     reader.cancel().catch(() => {});
   }
 }
 
 export async function loadPort() {
-  Object.assign(port, await getJson('ui/port.json'));
+  return Object.assign(port, await getJson('ui/port.json'));
 }
 
 /** Returns a pair in the gateway's format, or null, and the revision. */
@@ -261,7 +295,7 @@ export async function compareAndSet(key, seen, value, options = {}) {
     value === null
       ? { request_delete_range: { key: name } }
       : { request_put: { key: name, value: toBase64(value), ...options } };
-  const answer = await call('kv/txn', {
+  const answer = await write('v3/kv/txn', {
     compare: [compare],
     success: [change],
     failure: [{ request_range: { key: name } }],

@@ -3,17 +3,20 @@
 import * as api from './api.js';
 import * as changes from './changes.js';
 import * as cluster from './cluster.js';
-import { button, h, openDialog, pause, poll } from './dom.js';
+import { button, h, ignoreRepeatedPresses, openDialog, pause, poll, withStorage } from './dom.js';
 import * as keys from './keys.js';
 import * as leases from './leases.js';
 import * as metrics from './metrics.js';
 import * as runbooks from './runbooks.js';
-import { showUnfinished } from './undo.js';
+import { showStoredUndos } from './undo.js';
 import * as users from './users.js';
 import { begin, isTenant, mayAsk, mayListLeases, readsAtAll, session, showUser, signIn, syncAccess } from './session.js';
 import * as watch from './watch.js';
 
-/** Views with `data` need the gateway, which a port for monitoring does not have. `isUsable` hides a view from some users. */
+/**
+ * Views with `data` need the gateway, which a port for monitoring does not have. `isUsable` hides a view from some users.
+ * A view that `isPublic` is the same for everybody, so no login form covers it, and a login does not draw it again.
+ */
 const VIEWS = [
   { name: 'cluster', view: cluster },
   { name: 'keys', view: keys, data: true, isUsable: readsAtAll },
@@ -21,7 +24,7 @@ const VIEWS = [
   { name: 'leases', view: leases, data: true, isUsable: mayListLeases },
   { name: 'metrics', view: metrics },
   { name: 'users', view: users, data: true, isUsable: () => !isTenant() },
-  { name: 'runbooks', view: runbooks },
+  { name: 'runbooks', view: runbooks, isPublic: true },
   // Reached from Keys.
   { name: 'changes', view: changes, data: true, isUsable: readsAtAll, inside: 'keys' },
 ];
@@ -40,39 +43,38 @@ function views() {
   return VIEWS.filter((one) => (!one.data || api.port.gateway) && (one.isUsable?.() ?? true));
 }
 
-/** Shows the view of the current URL. If it is already open, it only gets the new parameters. */
-function route(again = false) {
+/** Returns the view that the URL names, and its parameters. */
+function requested() {
   const [path, query = ''] = location.hash.replace(/^#\/?/, '').split('?');
-  const wanted = views().find((one) => one.name === path) ?? views()[0];
-  const parameters = new URLSearchParams(query);
-  if (current?.name === wanted.name && current.shown?.update && !again) {
-    current.shown.update(parameters);
-    return;
+  return { wanted: views().find((one) => one.name === path) ?? views()[0], parameters: new URLSearchParams(query) };
+}
+
+/** Shows the view of the current URL. If it is already open, it only gets the new parameters, unless it is drawn `again`. */
+function route(again = false) {
+  const { wanted, parameters } = requested();
+  showNavigation(wanted);
+  if (current?.name === wanted.name) {
+    if (again && wanted.isPublic) return;
+    if (!again && current.shown?.update) return current.shown.update(parameters);
   }
   current?.leaving.abort();
-  mayAsk();
+  if (!again) mayAsk();
   const leaving = new AbortController();
   main.replaceChildren();
   main.dataset.view = wanted.name;
   current = { name: wanted.name, leaving };
   current.shown = wanted.view.show(main, parameters, leaving.signal);
   document.title = `${wanted.view.title} · kvd`;
-  for (const link of at('nav').children) {
-    if (link.dataset.view === (wanted.inside ?? wanted.name)) {
-      link.setAttribute('aria-current', 'page');
-      link.scrollIntoView({ block: 'nearest', inline: 'nearest' });
-    } else link.removeAttribute('aria-current');
-  }
+  at('nav').scrollIntoView({ block: 'nearest' });
 }
 
-function showNavigation() {
-  at('nav').replaceChildren(
-    ...views().filter((one) => !one.inside).map(({ name, view }, i) => {
-      const link = h('a', { href: `#/${name}`, title: `${view.title} (${i + 1})` }, view.title);
-      link.dataset.view = name;
-      return link;
-    }),
+function showNavigation(open) {
+  const links = views().filter((one) => !one.inside).map(({ name, view }, i) =>
+    h('a', { href: `#/${name}`, title: `${view.title} (${i + 1})`, 'data-view': name }, view.title),
   );
+  // A link that is replaced would lose the focus.
+  if (at('nav').textContent !== links.map((link) => link.textContent).join('')) at('nav').replaceChildren(...links);
+  for (const link of at('nav').children) link.ariaCurrent = link.dataset.view === (open.inside ?? open.name) ? 'page' : null;
 }
 
 function showSession() {
@@ -88,7 +90,6 @@ function sessionChanged(again) {
   // An open dialog keeps the user's input.
   if (!again || document.querySelector('dialog[open]')) return;
   lookAtCluster();
-  showNavigation();
   route(true);
 }
 
@@ -159,12 +160,7 @@ function theme() {
 function setTheme(name) {
   if (name === 'system') delete document.documentElement.dataset.theme;
   else document.documentElement.dataset.theme = name;
-  try {
-    if (name === 'system') localStorage.removeItem('kvd.theme');
-    else localStorage.setItem('kvd.theme', name);
-  } catch {
-    // Storage may be forbidden. The theme then lasts until the page is closed.
-  }
+  withStorage(() => (name === 'system' ? localStorage.removeItem('kvd.theme') : localStorage.setItem('kvd.theme', name)));
   showTheme();
 }
 
@@ -237,18 +233,15 @@ function onKey(event) {
   }
   const number = Number(event.key);
   const view = Number.isInteger(number) && number > 0 ? views().filter((one) => !one.inside)[number - 1] : null;
-  const act = view
-    ? () => {
-        location.hash = `#/${view.name}`;
-      }
-    : { '?': showHelp, t: nextTheme, ...current?.shown?.shortcuts }[event.key];
+  const act = view ? () => location.assign(`#/${view.name}`) : { '?': showHelp, t: nextTheme, ...current?.shown?.shortcuts }[event.key];
   if (!act) return;
   event.preventDefault();
   act();
 }
 
 async function start() {
-  showUnfinished();
+  ignoreRepeatedPresses();
+  showStoredUndos();
   showTheme();
   at('theme').addEventListener('click', nextTheme);
   at('help').addEventListener('click', showHelp);
@@ -257,10 +250,9 @@ async function start() {
   document.addEventListener('keydown', onKey);
   document.addEventListener('cluster-state', ({ detail }) => setHealth(...detail));
   api.listen({ answered });
-  while (!(await loadPort())) await pause(2_000);
-  const begun = begin(sessionChanged);
+  while (!(await api.loadPort().catch(() => null))) await pause(2_000);
+  const begun = begin(sessionChanged, () => requested().wanted.isPublic);
   const late = await Promise.race([begun.then(() => false), pause(SESSION_MS).then(() => true)]);
-  showNavigation();
   showSession();
   window.addEventListener('hashchange', () => route());
   route();
@@ -272,15 +264,6 @@ async function start() {
   await begun;
   // The views depend on the user's permissions.
   sessionChanged(session.auth || hadAuth);
-}
-
-async function loadPort() {
-  try {
-    await api.loadPort();
-    return true;
-  } catch {
-    return false;
-  }
 }
 
 start();

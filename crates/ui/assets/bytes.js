@@ -32,9 +32,18 @@ export function toText(bytes) {
   }
 }
 
-/** Returns true if all characters of a text are visible. Tabs and line ends are allowed. */
+/**
+ * Returns true if a value can be shown and edited as text. It may have tabs, line ends, joiners and a byte order mark,
+ * but no other control characters, and none of the overrides that make letters appear in reverse order.
+ */
 export function isReadable(text) {
-  return !/[^\P{C}\t\n\r]/u.test(text);
+  return !/[^\P{Cc}\t\n\r]|[\u202d\u202e]/u.test(text);
+}
+
+/** Returns the line end that a text uses, which is a line feed if it has none, or null if it mixes them. */
+export function lineEndOf(text) {
+  const [first = '\n', second] = new Set(text.match(/\r\n?|\n/g));
+  return second ? null : first;
 }
 
 // Characters that are shown unchanged: no controls, no invisible ones, none that change the direction.
@@ -46,9 +55,7 @@ function hex2(byte) {
 }
 
 function escapeBytes(bytes) {
-  let out = '';
-  for (const byte of bytes) out += `\\x${hex2(byte)}`;
-  return out;
+  return Array.from(bytes, (byte) => `\\x${hex2(byte)}`).join('');
 }
 
 function sequenceLength(lead) {
@@ -68,7 +75,7 @@ export function escape(bytes, lines = false) {
   for (let i = 0; i < bytes.length; ) {
     const length = sequenceLength(bytes[i]);
     const part = bytes.subarray(i, i + Math.max(length, 1));
-    const char = length && part.length === length ? toText(part) : null;
+    const char = length === 1 ? String.fromCharCode(bytes[i]) : length && part.length === length ? toText(part) : null;
     if (char === null) {
       out += escapeBytes(part.subarray(0, 1));
       i += 1;
@@ -86,33 +93,17 @@ export function escape(bytes, lines = false) {
   return out;
 }
 
+const SEQUENCES = { '\\\\': 0x5c, '\\n': 0x0a, '\\t': 0x09, '\\r': 0x0d };
+
 /** Converts an escaped text back to bytes. Throws an Error with the reason if it is invalid. */
 export function unescape(text) {
-  const parts = [];
-  let plain = '';
-  const flush = () => {
-    if (plain) parts.push(encoder.encode(plain));
-    plain = '';
-  };
-  for (let i = 0; i < text.length; i++) {
-    if (text[i] !== '\\') {
-      plain += text[i];
-      continue;
-    }
-    const next = text[++i];
-    if (next === '\\') plain += '\\';
-    else if (next === 'n') plain += '\n';
-    else if (next === 't') plain += '\t';
-    else if (next === 'r') plain += '\r';
-    else if (next === 'x' && /^[0-9a-fA-F]{2}$/.test(text.slice(i + 1, i + 3))) {
-      flush();
-      parts.push(new Uint8Array([Number.parseInt(text.slice(i + 1, i + 3), 16)]));
-      i += 2;
-    } else {
-      throw new Error('Write a backslash as \\\\, and any other byte as \\x and two hex digits.');
-    }
-  }
-  flush();
+  // The escape sequences are at the odd places.
+  const parts = text.split(/(\\(?:x[0-9a-fA-F]{2}|[^]?))/).map((part, i) => {
+    if (i % 2 === 0) return part ? utf8(part) : [];
+    if (part.length === 4) return [Number.parseInt(part.slice(2), 16)];
+    if (part in SEQUENCES) return [SEQUENCES[part]];
+    throw new Error('Write a backslash as \\\\, and any other byte as \\x and two hex digits.');
+  });
   return concat(parts);
 }
 
@@ -196,23 +187,18 @@ export function toHex(bytes) {
 
 export function fromHex(text) {
   const digits = text.replace(/\s+/g, '');
-  if (!/^([0-9a-fA-F]{2})*$/.test(digits)) {
+  if (digits.length % 2 || /[^0-9a-f]/i.test(digits)) {
     throw new Error('Write two hex digits for each byte, with or without spaces.');
   }
-  const bytes = new Uint8Array(digits.length / 2);
-  for (let i = 0; i < bytes.length; i++) {
-    bytes[i] = Number.parseInt(digits.slice(2 * i, 2 * i + 2), 16);
-  }
-  return bytes;
+  return Uint8Array.from(digits.match(/../g) ?? [], (pair) => Number.parseInt(pair, 16));
 }
 
 const DECIMAL_UNITS = ['B', 'kB', 'MB', 'GB', 'TB'];
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
 
-/** Formats a number of bytes with three digits and a unit. The unit is decimal if `limit` was evidently set in one, as 200 MB is. */
-export function sizeLike(bytes, limit) {
-  const round = Number(Number(limit).toPrecision(3));
-  return round >= 1000 && round % 100 === 0 && round === Number(limit) ? scale(bytes, 1000, DECIMAL_UNITS) : size(bytes);
+/** Formats a number of bytes in a decimal unit, as the member's messages do for prefix quotas and rate limits. */
+export function decimalSize(bytes) {
+  return scale(bytes, 1000, DECIMAL_UNITS);
 }
 
 /** Formats a number of bytes with three digits and a binary unit. */

@@ -1,26 +1,24 @@
-// What has changed below a prefix since a revision or a time, and how to undo it.
+// What has changed below a prefix since a revision or a time. It restores deleted keys, and leaves the rest to kvctl.
 
 import * as api from './api.js';
 import { escape, fromBase64, toBase64, unescape } from './bytes.js';
-import { button, confirm, count, field, h, plural, problemBox, toast } from './dom.js';
+import { button, confirm, count, field, h, namesView, plural, problemBox } from './dom.js';
 import { link } from './keys.js';
-import { checkAccess, firstPrefix, formRange, mayWrite } from './session.js';
+import { checkAccess, firstPrefix, formRange, mayWrite, writesAtAll } from './session.js';
 import { knownTimes, oldestRevision, revisionAt, timeOf } from './times.js';
-import { keysAt, undoPeriod } from './undo.js';
+import { commandView, keysAt, rangeCommand, restore } from './undo.js';
 import { valueDiff } from './value.js';
 
 const LISTED_MAX = 500;
 /** Number of values that are compared at once. All of them are read twice. */
 const COMPARED_AT_ONCE = 50;
-/** Number of keys of each kind that the question names. */
-const NAMED_MAX = 10;
 
 export const title = 'Changes';
 
 export function show(root, parameters, signal) {
   const view = new ChangesView(root, signal);
   view.open(parameters);
-  document.addEventListener('keys-restored', () => view.load(), { signal });
+  document.addEventListener('keys-changed', () => view.load(), { signal });
   return {
     update: (changed) => view.open(changed),
     shortcuts: { '/': () => view.prefix.focus(), r: () => view.load() },
@@ -35,7 +33,8 @@ class ChangesView {
     this.since = h('input', { class: 'mono', name: 'since', autocomplete: 'off', required: true });
     this.problem = problemBox();
     this.summary = h('p', { class: 'muted', role: 'status' });
-    this.undo = button('Undo these changes…', () => this.revert(), { class: 'danger', hidden: true });
+    this.restoring = button('Restore the deleted keys…', () => this.restore(), { hidden: true });
+    this.command = h('div');
     this.list = h('ul', { class: 'events', 'aria-label': 'Changed keys' });
     root.append(
       h('h1', { class: 'visually-hidden' }, 'Changes'),
@@ -47,13 +46,15 @@ class ChangesView {
         h('button', { type: 'submit', class: 'primary' }, 'Compare'),
       ),
       h('p', { class: 'muted lead' }, 'Enter a revision, or a time such as 10m, 2h or 3d ago, or 07:00.'),
-      h('section', { class: 'panel', 'aria-label': 'Changes' }, h('div', { class: 'panel-head' }, this.summary, this.undo), this.problem.element, this.list),
+      h('section', { class: 'panel', 'aria-label': 'Changes' }, h('div', { class: 'panel-head' }, this.summary, this.restoring), this.problem.element, this.command, this.list),
     );
   }
 
   open(parameters) {
     this.prefix.value = parameters.get('p') || escape(firstPrefix());
     this.since.value = parameters.get('since') ?? '10m';
+    // Only the link of a deletion ends the period.
+    this.end = parameters.get('until');
     this.load();
   }
 
@@ -74,7 +75,8 @@ class ChangesView {
     this.loading = new AbortController();
     const signal = AbortSignal.any([this.signal, this.loading.signal]);
     this.problem.show('');
-    this.undo.hidden = true;
+    this.restoring.hidden = true;
+    this.command.replaceChildren();
     this.list.replaceChildren();
     this.summary.textContent = 'Comparing…';
     try {
@@ -93,10 +95,10 @@ class ChangesView {
     }
   }
 
-  /** Lists the differences between the keys of `then` and those of now. */
+  /** Lists the differences between the keys of `then` and those at the end of the period. */
   async compare(range, then, times, signal) {
     const from = then.revision;
-    const now = await keysAt(range, null, signal);
+    const now = await keysAt(range, this.end, signal);
     this.changes = await withoutRewritten(differences(then.keys, now.keys), from, now.revision, signal);
     this.from = from;
     this.until = now.revision;
@@ -108,7 +110,11 @@ class ChangesView {
       return `${count(number)} ${kind}`;
     });
     this.summary.textContent = `${this.changes.length ? what.join(', ') : 'No key has changed'} ${since}`;
-    this.undo.hidden = this.changes.length === 0 || !this.changes.every(({ key, isLeased }) => isLeased || mayWrite(key));
+    this.restoring.hidden = !this.changes.some(isRestorable);
+    const command = rangeCommand(range, `--to=${from} --until=${this.until}`);
+    if (command && writesAtAll() && this.changes.some(({ isLeased }) => !isLeased)) {
+      this.command.replaceChildren(...commandView('To undo all these changes', command));
+    }
     this.list.replaceChildren(...this.changes.slice(0, LISTED_MAX).map((change) => this.item(change)));
     if (this.changes.length > LISTED_MAX) {
       this.list.append(h('li', { class: 'muted' }, `… and ${count(this.changes.length - LISTED_MAX)} more`));
@@ -138,8 +144,8 @@ class ChangesView {
       details.append(body);
       try {
         const { signal } = this;
-        const [before, after] = await Promise.all([api.getPair(key, { revision: this.from, signal }), api.getPair(key, { signal })]);
-        const text = ({ pair }) => (pair ? fromBase64(pair.value) : new Uint8Array(0));
+        const [before, after] = await Promise.all([api.getPair(key, { revision: this.from, signal }), api.getPair(key, { revision: this.until, signal })]);
+        const text = ({ pair }) => pair && fromBase64(pair.value);
         body.append(valueDiff(text(before), text(after)), h('a', { href: link({ key }) }, 'Open the key'));
       } catch (error) {
         if (!api.isAborted(error)) body.append(h('p', { class: 'notice error' }, api.explain(error)));
@@ -148,41 +154,22 @@ class ChangesView {
     return h('li', {}, details);
   }
 
-  /**
-   * Writes the keys as they were, in transactions that fail if somebody else has changed one. Keys with a lease are
-   * left out: without it a lock would stay for ever, and deleting its key would release it.
-   */
-  async revert() {
+  async restore() {
     const { from, until, compared } = this;
-    const changes = this.changes.filter(({ isLeased }) => !isLeased);
-    if (changes.length === 0) {
-      toast('These keys have or had a lease, so they are left as they are.');
-      return;
-    }
-    if (!(await confirm('Undo these changes', question(this.changes, from), 'Undo'))) return;
-    this.undo.hidden = true;
-    // Restore first, so that an undo that stops half-way has not removed the last copy of a moved value.
-    const ordered = ['removed', 'changed', 'added'].flatMap((wanted) => changes.filter(({ kind }) => kind === wanted));
-    const steps = ordered.map(({ key, kind, seen }) => ({ key: toBase64(key), seen, from: kind === 'added' ? null : from }));
-    await undoPeriod(steps, compared, from, until);
+    const keys = this.changes.filter(isRestorable).map(({ key }) => key);
+    const leased = this.changes.filter(({ kind, isLeased }) => kind === 'removed' && isLeased).length;
+    const question = [
+      h('p', {}, `Restore ${plural(keys.length, 'key')} with the values of revision ${from}? Nothing is deleted or overwritten.`),
+      namesView(keys, (key) => escape(key)),
+      leased ? h('p', {}, `This skips ${plural(leased, 'key')} that had a lease.`) : '',
+    ];
+    if (await confirm('Restore the deleted keys', question, 'Restore', 'primary')) await restore(keys, leased, compared, from, until);
   }
 }
 
-/** Says what an undo will do. What loses data comes first. */
-function question(changes, from) {
-  const of = (wanted) => changes.filter(({ kind, isLeased }) => kind === wanted && !isLeased);
-  const groups = [
-    ['Delete', of('added')],
-    ['Overwrite', of('changed')],
-    ['Restore', of('removed')],
-    ['Skip (attached to a lease)', changes.filter(({ isLeased }) => isLeased)],
-  ];
-  const parts = groups.filter(([, some]) => some.length > 0).flatMap(([verb, some]) => {
-    const names = some.slice(0, NAMED_MAX).map(({ key }) => h('li', {}, escape(key)));
-    if (some.length > NAMED_MAX) names.push(h('li', {}, `… and ${count(some.length - NAMED_MAX)} more`));
-    return [h('p', {}, `${verb} ${plural(some.length, 'key')}:`), h('ul', { class: 'plain mono block' }, names)];
-  });
-  return [h('p', {}, `Go back to revision ${from}?`), ...parts];
+/** Returns true for a deleted key that had no lease. Restored without its lease, a lock would stay for ever. */
+function isRestorable({ key, kind, isLeased }) {
+  return kind === 'removed' && !isLeased && mayWrite(key);
 }
 
 function nullIfCompacted(error) {
@@ -207,16 +194,16 @@ async function withoutRewritten(changes, from, to, signal) {
   return changes.filter((change) => !same.has(change));
 }
 
-/** Returns { key, kind, seen, isLeased } for each key that differs. `seen` is the revision of its last change. */
+/** Returns { key, kind, isLeased } for each key that differs. */
 function differences(then, now) {
   const changes = [];
   for (const [key, { revision, isLeased }] of now) {
     const before = then.get(key);
     if (before?.revision === revision) continue;
-    changes.push({ key, kind: before ? 'changed' : 'added', seen: revision, isLeased: isLeased || Boolean(before?.isLeased) });
+    changes.push({ key, kind: before ? 'changed' : 'added', isLeased: isLeased || Boolean(before?.isLeased) });
   }
   for (const [key, { isLeased }] of then) {
-    if (!now.has(key)) changes.push({ key, kind: 'removed', seen: '0', isLeased });
+    if (!now.has(key)) changes.push({ key, kind: 'removed', isLeased });
   }
   const order = (change) => escape(fromBase64(change.key));
   changes.sort((a, b) => (order(a) < order(b) ? -1 : 1));

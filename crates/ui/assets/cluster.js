@@ -4,14 +4,17 @@
 import { accessPanels } from './access.js';
 import * as api from './api.js';
 import { busiestPanel } from './busiest.js';
-import { size, sizeLike } from './bytes.js';
+import { size } from './bytes.js';
 import { chartsView } from './charts.js';
 import { answers, checkedView, conditionNames, conditions, downSince, problemsView, quorum, state } from './conditions.js';
-import { button, confirm, count, duration, h, plural, poll, problemBox, table, toast } from './dom.js';
+import { askBeforeLeaving, button, confirm, count, duration, h, lastingToast, plural, poll, problemBox, table, toast } from './dom.js';
 import { quotasPanel } from './quotas.js';
 import { isTenant, quorumNotice, session, signIn } from './session.js';
 
 const INTERVAL_MS = 2_000;
+
+/** The labels of the running actions. They outlive the view and its buttons. */
+const running = new Set();
 
 export const title = 'Cluster';
 
@@ -26,6 +29,9 @@ const COLUMNS = [
   { label: 'Store' },
   { label: 'Version' },
 ];
+
+/** The conditions that a compaction and a defragmentation can end. */
+const SPACE = ['quota', 'fragmentation'];
 
 /** The checks of /readyz, as [passed, failed]. */
 const CHECKS = {
@@ -100,7 +106,7 @@ class ClusterView {
       // The banner already reports it, with the time.
       this.problem.show(error.unreachable ? '' : await this.refusal(error));
       if (error.needsUser) this.told.hidden = true;
-      if (error.needsUser && api.port.gateway) this.problem.element.append(' ', signInButton());
+      if (error.needsUser && api.port.gateway) this.problem.element.append(' ', button('Sign in…', () => signIn()));
     }
   }
 
@@ -151,13 +157,21 @@ class ClusterView {
     const all = conditions(members);
     this.problems.hidden = cluster.findings.length === 0 && cluster.alarms.length === 0;
     const mayRepair = api.port.gateway && hasQuorum && !isTenant();
-    renew(this.problems, 'Problems', mayRepair ? remedies(cluster) : [], alarmsView(cluster), problemsView(cluster.findings));
+    const needsSpace = cluster.alarms.some(({ alarm }) => alarm === 'NOSPACE') || all.some(({ name, state: kind }) => kind === 'bad' && SPACE.includes(name));
+    const repairs = mayRepair ? remedies(cluster, needsSpace) : [];
+    renew(this.problems, 'Problems', repairs, alarmsView(cluster), problemsView(cluster.findings), mayRepair && needsSpace ? spaceAdvice() : '');
     this.conditions.hidden = all.length === 0;
     renew(this.conditions, 'Conditions', [], checkedView(all));
-    renew(this.actions, 'Maintenance', actions(cluster, members, hasQuorum));
+    renew(this.actions, 'Maintenance', actions(cluster, members, hasQuorum), hasQuorum && leader.id !== cluster.member_id ? this.transferAdvice(leader) : '');
     this.members.body.replaceChildren(
       ...members.map((member) => this.members.label(this.row(member, cluster))),
     );
+  }
+
+  /** Says where to transfer the leadership, which only the leader can do. */
+  transferAdvice(leader) {
+    const command = h('code', {}, 'kvctl move-leader NAME');
+    return h('p', { class: 'muted lead' }, 'To transfer the leadership, open the web UI of the leader, ', this.memberLink(leader), ', or run ', command, ', which works through this port too.');
   }
 
   row(member, cluster) {
@@ -254,17 +268,27 @@ function compaction() {
   const text = 'Removes the history of all keys, on all members. Keys keep their values, but earlier ones cannot be read or restored any more.';
   return action('Compact', text, async () => {
     const { header } = await api.call('maintenance/status');
-    await api.call('kv/compaction', { revision: header.revision, physical: true }, undefined, 0);
+    try {
+      await api.write('v3/kv/compaction', { revision: header.revision, physical: true }, 0);
+    } catch (error) {
+      if (!error.compacted) throw error;
+      return 'There is nothing to compact: no key has changed since the last compaction.';
+    }
   });
 }
 
 /** Defragments the members that answer, the leader last. */
 function defragmentation() {
   const text = 'Reclaims unused disk space, one member at a time. A member responds more slowly while it is being defragmented.';
-  return action('Defragment', text, async () => {
+  return action('Defragment', text, async (showStep) => {
     const { members, leader_id: leader } = await api.getJson('v1/members');
     const inOrder = members.filter(answers).toSorted((a, b) => (a.id === leader) - (b.id === leader));
-    for (const { id } of inOrder) await api.post(`v1/defragment?member=${id}`, {}, undefined, 0);
+    for (const [i, { id, name }] of inOrder.entries()) {
+      showStep(`${name || id}, ${i + 1} of ${inOrder.length}`);
+      await api.write(`v1/defragment?member=${id}`, {}, 0);
+    }
+    const skipped = members.filter((member) => !answers(member)).map(({ id, name }) => name || id);
+    if (skipped.length) return `Defragmented ${inOrder.length} of ${members.length} members. Skipped ${skipped.join(', ')}, which did not respond.`;
   });
 }
 
@@ -276,16 +300,18 @@ function alarmsView({ alarms, members }) {
   return h('ul', { class: 'plain', role: 'alert' }, lines);
 }
 
-/** Offers what ends an alarm, in the order of the steps. */
-function remedies({ alarms }) {
-  if (alarms.length === 0) return [];
+function spaceAdvice() {
+  return h('p', { class: 'lead' }, 'To free space on this page, delete what you do not need in ', h('a', { href: '#/keys' }, 'Keys'), ', then use the buttons Compact and Defragment below.');
+}
+
+/** Offers what frees space and ends an alarm, in the order of the steps. */
+function remedies({ alarms }, needsSpace) {
   const disarm = action('Disarm alarms', 'The cluster will accept writes again. Fix the cause of the alarm first.', async () => {
     for (const { member_id: id, alarm } of alarms) {
-      await api.call('maintenance/alarm', { action: 'DEACTIVATE', memberID: decimal(id), alarm });
+      await api.write('v3/maintenance/alarm', { action: 'DEACTIVATE', memberID: decimal(id), alarm });
     }
   });
-  const isFull = alarms.some(({ alarm }) => alarm === 'NOSPACE');
-  return isFull ? [compaction(), defragmentation(), disarm] : [disarm];
+  return [...(needsSpace ? [compaction(), defragmentation()] : []), ...(alarms.length ? [disarm] : [])];
 }
 
 /** Offers what an operator does now and then. */
@@ -293,33 +319,25 @@ function actions({ leader_id: leader, member_id: here }, members, hasQuorum) {
   const buttons = [
     // A compaction needs a quorum, and a defragmentation would slow the members that are left.
     ...(hasQuorum ? [compaction(), defragmentation()] : []),
-    button('Download a snapshot', download, { title: 'A file for `kvutl snapshot restore`' }),
+    Object.assign(action('Download a snapshot', null, download), { title: 'A file for `kvutl snapshot restore`' }),
   ];
   // Only the leader can hand over.
   if (leader !== here || !hasQuorum) return buttons;
   const heirs = members.filter((member) => member.role === 'follower' && member.healthy);
   const transfers = heirs.map((heir) =>
-    action(`Make ${heir.name} the leader`, 'Requests will pause briefly.', () =>
-      api.call('maintenance/transfer-leadership', { targetID: decimal(heir.id) }),
-    ),
+    action(`Make ${heir.name} the leader`, 'Requests will pause briefly.', async () => {
+      await api.write('v3/maintenance/transfer-leadership', { targetID: decimal(heir.id) });
+    }),
   );
   return [...buttons, ...transfers];
 }
 
 /** Saves the file that `kvctl snapshot save` writes. */
-async function download(event) {
-  const asked = event.currentTarget;
-  asked.disabled = true;
-  try {
-    const url = URL.createObjectURL(await api.getFile('v1/snapshot'));
-    h('a', { href: url, download: 'snapshot.db' }).click();
-    // The browser has the file by then.
-    setTimeout(() => URL.revokeObjectURL(url), 60_000);
-  } catch (error) {
-    toast(api.explain(error), 'error');
-  } finally {
-    asked.disabled = false;
-  }
+async function download() {
+  const url = URL.createObjectURL(await api.getFile('v1/snapshot'));
+  h('a', { href: url, download: 'snapshot.db' }).click();
+  // The browser has the file by then.
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
 }
 
 /** Returns an ID as the gateway takes it. */
@@ -327,20 +345,43 @@ function decimal(id) {
   return BigInt(`0x${id}`).toString();
 }
 
-function action(label, text, run) {
-  return button(`${label}…`, async () => {
-    if (!(await confirm(label, h('p', {}, text), label, 'primary'))) return;
-    try {
-      await run();
-      toast(`${label}: done.`, 'good');
-    } catch (error) {
-      toast(api.explain(error), 'error');
-    }
-  });
+/**
+ * Returns a button that asks `question`, if there is one, and then calls `run(showStep)`. That resolves to a text
+ * if it has done less than the label says.
+ */
+function action(label, question, run) {
+  const start = async () => {
+    if (question && !(await confirm(label, h('p', {}, question), label, 'primary'))) return;
+    if (!running.has(label)) await perform(label, run);
+  };
+  return button(question ? `${label}…` : label, start, { 'data-action': label, disabled: running.has(label) });
 }
 
-function signInButton() {
-  return h('button', { type: 'button', onclick: () => signIn() }, 'Sign in…');
+async function perform(label, run) {
+  const notice = lastingToast();
+  const stopAsking = askBeforeLeaving();
+  const updateButtons = () => document.querySelectorAll('[data-action]').forEach((one) => (one.disabled = running.has(one.dataset.action)));
+  let title = label;
+  const showStep = (step) => {
+    if (step) title = `${label} (${step})`;
+    notice.show('info', [`${title} is running…`, h('progress', { 'aria-label': label })]);
+  };
+  running.add(label);
+  updateButtons();
+  showStep();
+  try {
+    const shortfall = await run(showStep);
+    if (shortfall) notice.show('info done', shortfall, []);
+    else {
+      notice.element.remove();
+      toast(`${label}: done.`, 'good');
+    }
+  } catch (error) {
+    notice.show('error done', `${title}: ${api.explain(error)}`, []);
+  }
+  running.delete(label);
+  updateButtons();
+  stopAsking();
 }
 
 function margin(spare, voters) {
@@ -365,12 +406,12 @@ function health(member) {
 
 function store(member) {
   const quota = member.db_size_quota;
-  const inUse = h('div', { class: 'muted small' }, `${sizeLike(member.db_size_in_use, member.db_size_quota)} in use`);
+  const inUse = h('div', { class: 'muted small' }, `${size(member.db_size_in_use)} in use`);
   if (!(quota > 0)) return [size(member.db_size), inUse];
   const part = member.db_size / quota;
   const label = `${(part * 100).toFixed(part < 0.1 ? 1 : 0)} % of the quota`;
   const bar = h('meter', { min: 0, max: 1, high: 0.8, optimum: 0, value: part, title: label, 'aria-label': label });
-  return [bar, ` ${sizeLike(member.db_size, quota)} of ${sizeLike(quota, quota)}`, inUse];
+  return [bar, ` ${size(member.db_size)} of ${size(quota)}`, inUse];
 }
 
 /** Fills the panel of the continuous backup: its age, what can be restored, and the last verification. */
@@ -385,10 +426,13 @@ function showBackup(panel, { to, newest, age_seconds: age, is_complete: whole, r
     ['Verification', proof ? `${when(proof.time)}: ${proof.ok ? 'passed' : proof.error}` : 'none yet', proof?.ok === false ? 'bad' : ''],
   ];
   if (failure) rows.push(['Failure', `cannot ${failure.action}: ${failure.error}`, 'bad']);
-  panel.replaceChildren(
-    h('h2', {}, 'Backup'),
-    h('dl', { class: 'facts' }, rows.map(([name, value, kind]) => [h('dt', {}, name), h('dd', { class: kind }, value)])),
-  );
+  showFacts(panel, 'Backup', rows);
+}
+
+/** Fills a panel with rows of [name, value, class]. */
+function showFacts(panel, title, rows) {
+  const facts = rows.map(([name, value, kind]) => [h('dt', {}, name), h('dd', { class: kind }, value)]);
+  panel.replaceChildren(h('h2', {}, title), h('dl', { class: 'facts' }, facts));
 }
 
 /** Fills autopilot's panel: wanted members, the next action with its reason, and past actions. */
@@ -406,10 +450,7 @@ function showAutopilot(panel, status) {
   };
   list('Waiting', status.held?.map(({ member, reason }) => `${member}: ${reason}`));
   list('Done', status.actions?.slice(0, 5).map(done));
-  panel.replaceChildren(
-    h('h2', {}, 'Autopilot'),
-    h('dl', { class: 'facts' }, rows.map(([name, value]) => [h('dt', {}, name), h('dd', {}, value)])),
-  );
+  showFacts(panel, 'Autopilot', rows);
 }
 
 function deed({ action, member, reason }) {

@@ -40,15 +40,14 @@ export function downSince({ silent_seconds: seconds }) {
   return `down since ${time} (${duration(seconds)})`;
 }
 
-/** Lists problems. The headline ends at the first colon, where the details begin. The commands of a remedy stand out. */
+/** Lists problems. The commands of a remedy stand out. */
 export function problemsView(found) {
-  const items = found.map(({ problem, cause = problem, symptoms = [], remedy, runbook }) => {
-    const [headline, ...details] = cause.split(': ');
+  const items = found.map(({ problem, cause: headline = problem, symptoms = [], remedy, runbook }) => {
     return h(
       'li',
       {},
       h('div', {}, state(false), ' ', h('strong', {}, headline)),
-      [details.join(': '), ...symptoms].filter(Boolean).map((detail) => h('p', { class: 'symptom' }, detail)),
+      symptoms.map((detail) => h('p', { class: 'symptom' }, detail)),
       h('p', {}, remedy.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part))),
       runbook ? h('p', {}, manualLink('Runbook', runbook)) : null,
     );

@@ -2,14 +2,13 @@
 
 import { h } from './dom.js';
 
-/** With more pairs of different lines than this, all of them are shown as replaced. */
-const PAIRS_MAX = 4_000_000;
+/** If more lines than this are added or removed, all lines from the first change to the last are shown as replaced. */
+const EDITS_MAX = 2_000;
 const CONTEXT = 3;
 
 /** Returns rows [' ' | '-' | '+', line], or null if the texts are the same. */
 export function diffLines(before, after) {
-  const a = before.split('\n');
-  const b = after.split('\n');
+  const [a, b] = [before, after].map((text) => (text ? text.split('\n') : []));
   let start = 0;
   while (start < a.length && start < b.length && a[start] === b[start]) start++;
   let end = 0;
@@ -21,63 +20,49 @@ export function diffLines(before, after) {
     end++;
   }
   if (start === a.length && start === b.length) return null;
-  const rows = a.slice(0, start).map((line) => [' ', line]);
-  rows.push(...middle(a.slice(start, a.length - end), b.slice(start, b.length - end)));
-  rows.push(...a.slice(a.length - end).map((line) => [' ', line]));
-  return rows;
+  const same = (lines) => lines.map((line) => [' ', line]);
+  return same(a.slice(0, start)).concat(middle(a.slice(start, a.length - end), b.slice(start, b.length - end)), same(a.slice(a.length - end)));
 }
 
-/** Finds the longest common subsequence, by a table of lengths. */
+/**
+ * Finds the fewest edits with Myers' algorithm. After each number of edits, `paths` has the path that gets farthest for each
+ * number of removals. A path has passed `i` lines of `a` and `j` of `b`, and links to the one that was an edit shorter.
+ */
 function middle(a, b) {
-  const exchanged = () => [...a.map((line) => ['-', line]), ...b.map((line) => ['+', line])];
-  if (a.length === 0 || b.length === 0 || a.length * b.length > PAIRS_MAX) return exchanged();
-  const width = b.length + 1;
-  const lengths = new Uint32Array((a.length + 1) * width);
-  for (let i = a.length - 1; i >= 0; i--) {
-    for (let j = b.length - 1; j >= 0; j--) {
-      lengths[i * width + j] =
-        a[i] === b[j]
-          ? lengths[(i + 1) * width + j + 1] + 1
-          : Math.max(lengths[(i + 1) * width + j], lengths[i * width + j + 1]);
-    }
+  const extend = (previous, kind, i, j) => {
+    const from = i;
+    while (i < a.length && a[i] === b[j]) [i, j] = [i + 1, j + 1];
+    return { previous, kind, from, i, j };
+  };
+  let paths = [extend(null, null, 0, 0)];
+  while (paths.length <= EDITS_MAX) {
+    const complete = paths.find(({ i, j }) => i === a.length && j === b.length);
+    if (complete) return rowsOf(complete, a, b);
+    paths = [...paths, null].map((adding, removals, all) => {
+      const removing = all[removals - 1];
+      return adding && (!removing || adding.i > removing.i) ? extend(adding, '+', adding.i, adding.j + 1) : extend(removing, '-', removing.i + 1, removing.j);
+    });
   }
+  return [...a.map((line) => ['-', line]), ...b.map((line) => ['+', line])];
+}
+
+function rowsOf(path, a, b) {
   const rows = [];
-  let i = 0;
-  let j = 0;
-  while (i < a.length && j < b.length) {
-    if (a[i] === b[j]) {
-      rows.push([' ', a[i]]);
-      i++;
-      j++;
-    } else if (lengths[(i + 1) * width + j] >= lengths[i * width + j + 1]) {
-      rows.push(['-', a[i++]]);
-    } else {
-      rows.push(['+', b[j++]]);
-    }
+  for (let step = path; step; step = step.previous) {
+    for (let i = step.i - 1; i >= step.from; i--) rows.push([' ', a[i]]);
+    if (step.kind) rows.push([step.kind, step.kind === '-' ? a[step.previous.i] : b[step.previous.j]]);
   }
-  while (i < a.length) rows.push(['-', a[i++]]);
-  while (j < b.length) rows.push(['+', b[j++]]);
-  return rows;
+  return rows.reverse();
 }
 
 /** Returns the rows to show: changes with some lines around them. 'gap' rows have the number of omitted lines. */
 function withContext(rows) {
-  const near = new Uint8Array(rows.length);
-  rows.forEach(([kind], at) => {
-    if (kind === ' ') return;
-    const from = Math.max(0, at - CONTEXT);
-    near.fill(1, from, Math.min(rows.length, at + CONTEXT + 1));
-  });
   const shown = [];
-  let hidden = 0;
   rows.forEach((row, at) => {
-    if (near[at]) {
-      if (hidden) shown.push(['gap', hidden]);
-      hidden = 0;
-      shown.push(row);
-    } else hidden++;
+    if (rows.slice(Math.max(0, at - CONTEXT), at + CONTEXT + 1).some(([kind]) => kind !== ' ')) shown.push(row);
+    else if (shown.at(-1)?.[0] === 'gap') shown.at(-1)[1]++;
+    else shown.push(['gap', 1]);
   });
-  if (hidden) shown.push(['gap', hidden]);
   return shown;
 }
 
@@ -85,11 +70,9 @@ const CLASSES = { ' ': 'same', '-': 'gone', '+': 'new', gap: 'gap' };
 const SPOKEN = { '-': 'removed: ', '+': 'added: ' };
 const ROWS_MAX = 2_000;
 
-/** Returns the differences as an element. */
+/** Returns the differences of two texts that are not the same, as an element. */
 export function diffView(before, after) {
-  const rows = diffLines(before, after);
-  if (rows === null) return h('p', { class: 'muted' }, 'The values are the same.');
-  const shown = withContext(rows);
+  const shown = withContext(diffLines(before, after));
   const lines = shown.slice(0, ROWS_MAX).map(([kind, line]) => {
     if (kind === 'gap') {
       return h('div', { class: 'gap' }, `… ${line} unchanged ${line === 1 ? 'line' : 'lines'}`);

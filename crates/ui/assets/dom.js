@@ -35,8 +35,41 @@ export function svg(tag, attributes = {}, ...children) {
   return element;
 }
 
+/** Wraps a function, so that it is not called again while the promise that it has returned is pending. */
+export function oneAtATime(work) {
+  let running = null;
+  return (...values) => (running ??= Promise.resolve(work(...values)).finally(() => (running = null)));
+}
+
 export function button(label, onclick, properties = {}) {
-  return h('button', { type: 'button', onclick, ...properties }, label);
+  return h('button', { type: 'button', onclick: oneAtATime(onclick), ...properties }, label);
+}
+
+const DOUBLE_CLICK_MS = 800;
+const DOUBLE_CLICK_PIXELS = 4;
+
+/** Keeps a double click, or a held Enter, from pressing a button that has only just appeared in its way. */
+export function ignoreRepeatedPresses() {
+  let last = { timeStamp: -Infinity };
+  const onClick = (event) => {
+    // A click by the keyboard has no position.
+    if (event.detail === 0) return;
+    const { target, timeStamp, clientX: x, clientY: y } = event;
+    const isRepeated = timeStamp - last.timeStamp < DOUBLE_CLICK_MS && Math.hypot(x - last.x, y - last.y) <= DOUBLE_CLICK_PIXELS;
+    if (isRepeated && target !== last.target && target.closest('button')) {
+      event.preventDefault();
+      event.stopPropagation();
+    } else last = { target, timeStamp, x, y };
+  };
+  addEventListener('click', onClick, true);
+  addEventListener('keydown', (event) => event.repeat && event.key === 'Enter' && !event.target.matches('textarea') && event.preventDefault(), true);
+}
+
+/** Makes the browser ask before it leaves or reloads the page, if `hasWork()` is true. Returns a function that ends this. */
+export function askBeforeLeaving(hasWork = () => true) {
+  const ask = (event) => hasWork() && event.preventDefault();
+  addEventListener('beforeunload', ask);
+  return () => removeEventListener('beforeunload', ask);
 }
 
 let ids = 0;
@@ -99,6 +132,7 @@ export function lastingToast() {
   const notice = h('div');
   addToast(notice, '.lasting.done');
   return {
+    element: notice,
     show(kind, body, actions = null, onDismiss = () => {}) {
       const dismiss = () => {
         notice.remove();
@@ -115,14 +149,10 @@ const FOCUSABLE =
   'button:not([disabled]), a[href], input:not([disabled]), textarea:not([disabled]), ' +
   'select:not([disabled]), summary, [tabindex]:not([tabindex="-1"])';
 
-function visible(element) {
-  return element.getClientRects().length > 0;
-}
-
 /** Keeps Tab inside a modal dialog. Otherwise the browser's own controls would follow the last one. */
 function keepFocus(event, dialog) {
   if (event.key !== 'Tab') return;
-  const all = [...dialog.querySelectorAll(FOCUSABLE)].filter(visible);
+  const all = [...dialog.querySelectorAll(FOCUSABLE)].filter((element) => element.checkVisibility());
   if (all.length === 0) return event.preventDefault();
   const edge = event.shiftKey ? all[0] : all[all.length - 1];
   if (document.activeElement === edge || !dialog.contains(document.activeElement)) {
@@ -133,8 +163,8 @@ function keepFocus(event, dialog) {
 
 /**
  * Opens a modal dialog. Escape closes it, and the focus returns to the previous element. Returns
- * { element, content, close(result), closed }. `closed` resolves to the result, or undefined if the
- * user cancelled. While `properties.isEdited()` is true, Escape and the close button ask first.
+ * { element, content, close(result), dismiss(event, result), closed }. `closed` resolves to the result, or undefined if the
+ * user cancelled. While `properties.isEdited()` is true, `dismiss`, Escape, the close button and a reload ask first.
  */
 export function openDialog(title, properties = {}) {
   const before = document.activeElement;
@@ -151,30 +181,29 @@ export function openDialog(title, properties = {}) {
     h('div', { class: 'dialog-head' }, heading, leave),
     content,
   );
-  let settle;
-  const closed = new Promise((resolve) => {
-    settle = resolve;
-  });
+  const { promise: closed, resolve: settle } = Promise.withResolvers();
+  const stopAsking = askBeforeLeaving(() => properties.isEdited?.());
   let result;
   function close(value) {
     result = value;
     element.close();
   }
-  async function dismiss(event) {
+  async function dismiss(event, value) {
     event.preventDefault();
-    if (!properties.isEdited?.() || (await confirm('Discard your changes?', h('p', {}, 'They have not been saved.'), 'Discard'))) close();
+    if (!properties.isEdited?.() || (await confirm('Discard your changes?', h('p', {}, 'They have not been saved.'), 'Discard'))) close(value);
   }
   // A browser does not let a page prevent every cancel event, so the key is handled too.
   element.addEventListener('keydown', (event) => (event.key === 'Escape' && !event.isComposing ? dismiss(event) : keepFocus(event, element)));
   element.addEventListener('cancel', (event) => event.cancelable && dismiss(event));
   element.addEventListener('close', () => {
     element.remove();
-    if (before?.isConnected) before.focus();
+    stopAsking();
+    if (before?.isConnected) before.focus({ preventScroll: true });
     settle(result);
   });
   document.body.append(element);
   element.showModal();
-  return { element, heading, content, close, closed };
+  return { element, heading, content, close, dismiss, closed };
 }
 
 /** Asks for confirmation of an action that cannot be undone. Resolves to true if the user agrees. */
@@ -199,6 +228,15 @@ export function pause(milliseconds) {
   return new Promise((resolve) => setTimeout(resolve, milliseconds));
 }
 
+/** Returns the result of `work`, which uses the browser's storage. If that is forbidden, the data lasts only as long as the page. */
+export function withStorage(work) {
+  try {
+    return work();
+  } catch {
+    return null;
+  }
+}
+
 /** Runs `work` now and every `interval` milliseconds while the page is visible, until `signal`. */
 export function poll(work, interval, signal) {
   let timer = null;
@@ -220,6 +258,15 @@ export function poll(work, interval, signal) {
   document.addEventListener('visibilitychange', wake, { signal });
   signal.addEventListener('abort', () => clearTimeout(timer));
   run();
+}
+
+const NAMED_MAX = 10;
+
+/** Lists the first of `items` in a question. `name` returns the text of one. */
+export function namesView(items, name) {
+  const names = items.slice(0, NAMED_MAX).map(name);
+  if (items.length > NAMED_MAX) names.push(`… and ${count(items.length - NAMED_MAX)} more`);
+  return h('ul', { class: 'plain mono block' }, names.map((text) => h('li', {}, text)));
 }
 
 /** Creates a box for an error. It is hidden without a text. */

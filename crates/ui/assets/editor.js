@@ -3,38 +3,40 @@
 
 import * as api from './api.js';
 import {
-  equal, escape, fromBase64, fromHex, hexToId, idToHex, isReadable, leaseName, size, toBase64, toHex, toText, unescape, utf8,
+  equal, escape, fromBase64, fromHex, hexToId, idToHex, isReadable, leaseName, lineEndOf, size, toBase64, toHex, toText, unescape, utf8,
 } from './bytes.js';
 import { button, confirm, duration, field, h, openDialog, problemBox, toast } from './dom.js';
 import { checkAccess } from './session.js';
-import { offerUndo } from './undo.js';
-import { valueDiff, formatJson } from './value.js';
+import { offerUndo, offerUndoIfDeleted } from './undo.js';
+import { formatJson, parseJson, valueDiff } from './value.js';
 
 /** The formats of a value in the form. */
 const FORMS = {
-  Text: { write: toText, read: utf8 },
+  // A text area turns every line end into a line feed.
+  Text: { write: toText, read: (text, lineEnd) => utf8(text.replaceAll('\n', lineEnd)) },
   Escaped: { write: (bytes) => escape(bytes, true), read: unescape },
   Hex: { write: toHex, read: fromHex },
 };
 
-/** Returns true if a text area returns the same bytes. It converts carriage returns to line feeds. */
-function isPlain(bytes) {
+/** Returns the line end with which a value can be edited as text, or null if that would change its bytes. */
+function plainLineEnd(bytes) {
   const text = toText(bytes);
-  return text !== null && !text.includes('\r') && isReadable(text);
+  return text !== null && isReadable(text) ? lineEndOf(text) : null;
 }
 
 /**
  * Opens the editor. `key` has the key's bytes, or is null to let the user choose. `seen` is the current
- * pair, or null for a new key. `value` is the initial value. Resolves to the key if it was written.
+ * pair, or null for a new key. `value` is the initial value. Resolves to the key if it may have changed.
  */
 export async function edit({ key = null, seen = null, value = new Uint8Array(0) }) {
   const title = seen ? 'Edit key' : 'New key';
   const dialog = openDialog(title, { class: 'wide', isEdited: () => state.input() !== original });
-  const state = { key, seen, value, form: isPlain(value) ? 'Text' : 'Escaped', dialog, title };
+  const lineEnd = plainLineEnd(value);
+  const state = { key, seen, value, form: lineEnd ? 'Text' : 'Escaped', lineEnd, dialog, title, isUnsure: false };
   state.lease = leaseOf(seen);
   showForm(state);
   const original = state.input();
-  return dialog.closed;
+  return (await dialog.closed) ?? (state.isUnsure ? state.key : undefined);
 }
 
 function leaseOf(pair) {
@@ -67,8 +69,10 @@ function showForm(state) {
   const area = h('textarea', { class: 'mono', rows: 12, spellcheck: false, name: 'value' });
   area.value = FORMS[state.form].write(state.value);
   const length = h('span', { class: 'muted' });
-  const read = () => FORMS[state.form].read(area.value);
+  const escapes = h('p', { class: 'hint' }, 'This text is escaped. Write a backslash as \\\\, a carriage return as \\r, and any byte as \\xNN.');
+  const read = () => FORMS[state.form].read(area.value, state.lineEnd);
   const measure = () => {
+    escapes.hidden = state.form !== 'Escaped';
     try {
       length.textContent = size(read().length);
     } catch {
@@ -94,10 +98,14 @@ function showForm(state) {
   };
   const forms = formChoice(state, area, problem, measure);
   const tidy = button('Format JSON', () => {
-    const text = formatJson(area.value);
-    problem.show(text === null ? 'The value is not JSON.' : '');
-    if (text !== null) area.value = text;
-    measure();
+    try {
+      const text = formatJson(toText(read()) ?? '');
+      problem.show(text === null ? 'The value is not JSON.' : '');
+      if (text !== null) area.value = FORMS[state.form].write(utf8(text));
+      measure();
+    } catch (error) {
+      problem.show(error.message);
+    }
   });
   const review = h('button', { type: 'submit', class: 'primary' }, 'Review…');
   const onsubmit = (event) => {
@@ -122,9 +130,10 @@ function showForm(state) {
     field('Key', name, seen ? null : 'Write bytes that cannot be typed as \\xNN, and a backslash as \\\\'),
     h('div', { class: 'row' }, forms, tidy, length),
     field('Value', area),
+    escapes,
     field('Time to live', lease, 'Seconds, or a time such as 10m, 2h or 1d, after which the key is deleted; or a lease ID, with 0x before a short one. Leave empty to keep the key.'),
     problem.element,
-    h('div', { class: 'actions' }, button('Cancel', () => dialog.close()), review),
+    h('div', { class: 'actions' }, button('Cancel', dialog.dismiss), review),
   );
   dialog.content.replaceChildren(form);
   measure();
@@ -155,10 +164,10 @@ function formChoice(state, area, problem, measure) {
     });
     input.addEventListener('change', () => {
       try {
-        const bytes = FORMS[state.form].read(area.value);
-        if (form === 'Text' && !isPlain(bytes)) {
-          throw new Error('These bytes cannot be shown as text without changing them.');
-        }
+        const bytes = FORMS[state.form].read(area.value, state.lineEnd);
+        const lineEnd = plainLineEnd(bytes);
+        if (form === 'Text' && !lineEnd) throw new Error('These bytes cannot be shown as text without changing them.');
+        state.lineEnd = lineEnd;
         area.value = FORMS[form].write(bytes);
         state.form = form;
         problem.show('');
@@ -193,14 +202,10 @@ function showReview(state) {
     const lease = oldLease === newLease ? newLease : `${oldLease || 'none'} → ${newLease || 'none'}`;
     facts.push(h('dt', {}, 'Time to live'), h('dd', { class: 'mono' }, lease));
   }
-  const changes = old
-    ? equal(old, value)
-      ? h('p', { class: 'muted' }, 'The value stays the same, but gets a new revision.')
-      : valueDiff(old, value)
-    : valueDiff(null, value);
+  const changes = old && equal(old, value) ? h('p', { class: 'muted' }, 'The value stays the same, but gets a new revision.') : valueDiff(old, value);
   const broken = old ? brokenJson(old, value) : null;
   const back = button('Back', () => showForm(state));
-  const save = button(broken ? 'Save invalid JSON' : seen ? 'Save' : 'Create', () => write(state, problem, save), {
+  const save = button(broken ? 'Save invalid JSON' : seen ? 'Save' : 'Create', () => write(state, problem, [back, save]), {
     class: broken ? 'danger' : 'primary',
   });
   dialog.content.replaceChildren(
@@ -216,23 +221,17 @@ function showReview(state) {
 
 /** Returns the parser's message if `value` is no JSON, but `old` is an object or a list. */
 function brokenJson(old, value) {
-  const parse = (bytes) => JSON.parse(toText(bytes) ?? '');
+  if (!/^\s*[[{]/.test(formatJson(toText(old) ?? '') ?? '')) return null;
   try {
-    const before = parse(old);
-    if (before === null || typeof before !== 'object') return null;
-  } catch {
-    return null;
-  }
-  try {
-    parse(value);
+    parseJson(toText(value) ?? '');
     return null;
   } catch (error) {
     return error.message;
   }
 }
 
-async function write(state, problem, save) {
-  save.disabled = true;
+async function write(state, problem, buttons) {
+  for (const one of buttons) one.disabled = true;
   problem.show('');
   try {
     await checkAccess('write', { key: state.key });
@@ -242,44 +241,55 @@ async function write(state, problem, save) {
     // A second try uses the same lease.
     if (seconds) state.lease = leaseInput((await api.call('lease/grant', { TTL: String(seconds) })).ID);
     const options = state.lease ? { lease: hexToId(state.lease) } : {};
-    const answer = await api.compareAndSet(state.key, state.seen, state.value, options);
+    const answer = await api.compareAndSet(state.key, state.seen, state.value, options).catch((error) => readAgain(state, error, problem));
+    const { pair } = answer;
     if (answer.done) {
       toast(`${escape(state.key)} is at revision ${answer.revision}.`, 'good');
-      state.dialog.close(state.key);
-    } else {
-      showConflict(state, answer.pair);
-    }
+    } else if (pair && equal(fromBase64(pair.value), state.value) && leaseOf(pair) === state.lease) {
+      // A browser or a proxy may also repeat a request by itself, and then meet the first attempt's write.
+      const lost = state.isUnsure ? 'The outcome was unknown, so the key was read again. ' : '';
+      toast(`${lost}${escape(state.key)} already has your value, at revision ${pair.mod_revision}.`, 'good');
+    } else return showConflict(state, pair);
+    state.dialog.close(state.key);
   } catch (error) {
-    problem.show(api.explain(error));
-    save.disabled = false;
-    save.focus();
+    problem.show(`${api.explain(error)}${error.isUnsure ? ' It is safe to try again: the value is not written twice.' : ''}`);
+    for (const one of buttons) one.disabled = false;
+    buttons.at(-1).focus();
   }
 }
 
-/** Shows a conflict with another user's change. `theirs` is the current pair, or null. */
+/** Reads the key if a write's outcome is unknown. Returns { pair } if the key has changed, and otherwise throws `error`. */
+async function readAgain(state, error, problem) {
+  if (!error.isUnsure) throw error;
+  state.isUnsure = true;
+  problem.show(`${api.explain(error)} Reading the key again…`);
+  const { pair } = await api.getPair(state.key).catch(() => Promise.reject(error));
+  if (pair?.mod_revision === state.seen?.mod_revision) throw error;
+  return { pair };
+}
+
+/** Shows a conflict with another change. `theirs` is the current pair, or null. */
 function showConflict(state, theirs) {
-  const { dialog, value } = state;
-  dialog.heading.textContent = 'Changed by somebody else';
-  const text = theirs
-    ? `Nothing was written, because the key is now at revision ${theirs.mod_revision}. Differences from your value:`
-    : 'Nothing was written, because the key was deleted.';
-  const changes = theirs ? valueDiff(fromBase64(theirs.value), value) : null;
+  const { dialog, value, seen, isUnsure } = state;
+  dialog.heading.textContent = isUnsure ? 'Changed in the meantime' : seen ? 'Changed by somebody else' : 'The key already exists';
+  const outcome = isUnsure ? 'The outcome of your earlier attempt is unknown' : 'Nothing was written';
+  const text = `${outcome}: the key ${theirs ? `has another value or lease, at revision ${theirs.mod_revision}` : 'was deleted'}.`;
+  const notice = h('p', { class: 'notice', role: 'alert', tabIndex: -1 }, text);
+  const sides = h('p', { class: 'muted' }, 'Lines with - are theirs, and lines with + are yours.');
   const again = button(theirs ? `Review against revision ${theirs.mod_revision}` : 'Review as new', () => {
     if (theirs && state.lease === leaseOf(state.seen)) state.lease = leaseOf(theirs);
     state.seen = theirs;
     state.title = theirs ? 'Edit key' : 'New key';
     showReview(state);
   });
-  const leave = button('Keep theirs', () => dialog.close(state.key), { class: 'primary' });
-  dialog.content.replaceChildren(
-    h('p', { class: 'notice', role: 'alert' }, text),
-    ...(changes ? [changes] : []),
-    h('div', { class: 'actions' }, again, leave),
-  );
-  leave.focus();
+  const leave = button('Keep theirs', (event) => dialog.dismiss(event, state.key));
+  const changes = theirs ? [sides, valueDiff(fromBase64(theirs.value), value)] : [];
+  dialog.content.replaceChildren(notice, ...changes, h('div', { class: 'actions' }, button('Back', () => showForm(state)), again, leave));
+  // No button has the focus, because the user may be pressing Enter a second time.
+  notice.focus();
 }
 
-/** Deletes a key after a confirmation, if it has not changed. Resolves to true if it is deleted. */
+/** Deletes a key after a confirmation, if it has not changed. Resolves to true if it is known to be deleted. */
 export async function remove(key, seen) {
   const body = [
     h('p', {}, 'Delete this key?'),
@@ -287,21 +297,23 @@ export async function remove(key, seen) {
     h('p', { class: 'muted' }, `The key is deleted only if it is still at revision ${seen.mod_revision}.`),
   ];
   if (!(await confirm('Delete key', body, 'Delete'))) return false;
+  const entries = [{ name: key, isFolder: false }];
   try {
     const answer = await api.compareAndSet(key, seen, null);
     if (answer.done) {
       const text = `${escape(key)} was deleted at revision ${answer.revision}.`;
       if (leaseOf(seen)) toast(`${text} It had a lease, so it cannot be restored here.`, 'good');
-      else offerUndo(text, [{ revision: answer.revision, entries: [{ name: key, isFolder: false }], keys: 1 }]);
+      else offerUndo(text, [{ revision: answer.revision, entries, keys: 1 }]);
       return true;
     }
     if (!answer.pair) {
-      toast('Another user has already deleted it.');
+      offerUndoIfDeleted(`${escape(key)} was already gone.`, entries, seen.mod_revision);
       return true;
     }
     toast(`Not deleted, because the key has changed: it is now at revision ${answer.pair.mod_revision}.`, 'error');
   } catch (error) {
-    toast(api.explain(error), 'error');
+    if (error.isUnsure) offerUndoIfDeleted(`${escape(key)}: ${api.explain(error)}`, entries, seen.mod_revision);
+    else toast(api.explain(error), 'error');
   }
   return false;
 }

@@ -23,10 +23,15 @@ export async function loadFolders({ prefix, containing, revision, from, limit },
   const answer = await api.getJson(`v1/folders?${query.join('&')}`, signal);
   const entries = answer.folders.map((folder) => {
     const name = fromBase64(folder.name);
-    const isFolder = !containing && name[name.length - 1] === SLASH && name.length > prefix.length;
+    const isFolder = !containing && isFolderName(name) && name.length > prefix.length;
     return { name, keys: folder.keys, value: folder.value_bytes, bytes: folder.bytes, history: folder.history_bytes, isFolder };
   });
   return { entries, revision: answer.revision, next: answer.next ? fromBase64(answer.next) : null };
+}
+
+/** Returns true if a prefix is a folder. Any other prefix also matches its neighbours, as `web` matches `webhooks/`. */
+export function isFolderName(prefix) {
+  return prefix.at(-1) === SLASH;
 }
 
 /** Returns the folder in which a folder is, or nothing for one at the top. */

@@ -4,9 +4,9 @@ import * as api from './api.js';
 import {
   equal, escape, fromBase64, keyAfter, leaseName, prefixRange, size, startsWith, toBase64, unescape,
 } from './bytes.js';
-import { button, copy, count, field, h, plural, problemBox } from './dom.js';
+import { button, copy, count, field, h, oneAtATime, plural, problemBox } from './dom.js';
 import { edit, remove } from './editor.js';
-import { above, folderIcon, inside, loadFolders, pathView, sizesView } from './folders.js';
+import { above, folderIcon, inside, isFolderName, loadFolders, pathView, sizesView } from './folders.js';
 import { historyView, outdatedNotice } from './history.js';
 import { lifetime, showLifetimes } from './lifetime.js';
 import { removeAll, selectionView } from './selection.js';
@@ -66,7 +66,7 @@ function parse(parameters) {
 export function show(root, parameters, signal) {
   const view = new KeysView(root, signal);
   view.open(parse(parameters));
-  document.addEventListener('keys-restored', () => view.reload(), { signal });
+  document.addEventListener('keys-changed', () => view.reload(), { signal });
   return {
     update: (changed) => view.open(parse(changed)),
     shortcuts: {
@@ -86,6 +86,7 @@ export function show(root, parameters, signal) {
 class KeysView {
   constructor(root, signal) {
     this.signal = signal;
+    this.removeAll = oneAtATime(this.removeAll.bind(this));
     this.at = null;
     this.pair = null;
     this.loading = new AbortController();
@@ -207,7 +208,7 @@ class KeysView {
   pathAbove() {
     const { prefix } = this.at;
     const path = pathView(prefix, (above) => link({ ...this.at, prefix: above, key: null }));
-    if (path && this.isChangeable() && mayWrite(prefix, prefixRange(prefix).end)) {
+    if (isFolderName(prefix) && this.isChangeable() && mayWrite(prefix, prefixRange(prefix).end)) {
       const folder = { name: prefix, isFolder: true };
       path.append(button('Delete this folder…', () => this.removeAll([folder]), { class: 'quiet' }));
     }
@@ -253,10 +254,7 @@ class KeysView {
     if (signal.aborted || this.signal.aborted) return;
     this.entries.push(...page.entries);
     const existing = page.entries.filter((entry) => entry.keys > 0);
-    if (this.list.childElementCount + existing.length > LISTED_MAX) this.list.replaceChildren();
-    const items = existing.map((entry) => this.entry(entry));
-    this.list.append(...items);
-    this.addLifetimes(items);
+    this.addItems(existing.map((entry) => this.entry(entry)));
     this.from = page.next;
     this.more.hidden = page.next === null;
     const keys = this.entries.reduce((sum, entry) => sum + entry.keys, 0);
@@ -264,8 +262,6 @@ class KeysView {
     this.summary.textContent = keys
       ? `${plural(keys, 'key')}${more} at revision ${page.revision}`
       : noKeysText(this.at);
-    this.heads.hidden = this.list.childElementCount === 0;
-    this.mark();
     if (this.from !== null && way === 'folders' && this.at.key === null) {
       // The largest folder may be on a later page.
       this.ranked ??= await loadFolders({ prefix, revision, limit: RANKED_MAX }, signal);
@@ -316,8 +312,12 @@ class KeysView {
     return escape(this.at.way === 'folders' ? inside(this.at.prefix, name) : name);
   }
 
-  /** Adds the time to live to the rows of keys. It is not known for an earlier revision. */
-  addLifetimes(items) {
+  /** Adds rows to the list, and then the time to live of their keys. It is not known for an earlier revision. */
+  addItems(items) {
+    if (this.list.childElementCount + items.length > LISTED_MAX) this.list.replaceChildren();
+    this.list.append(...items);
+    this.heads.hidden = this.list.childElementCount === 0;
+    this.mark();
     if (this.at.revision) return;
     const anchors = items.map((item) => item.querySelector('a[data-key]')).filter(Boolean);
     const show = (i, text) => anchors[i].lastChild.before(h('span', { class: 'tag lifetime', title: 'Time to live' }, text));
@@ -336,10 +336,7 @@ class KeysView {
     const pairs = answer.kvs ?? [];
     // The first page has the count of the whole range, later pages that of the rest.
     this.total ??= Number(answer.count ?? 0);
-    if (this.list.childElementCount + pairs.length > LISTED_MAX) this.list.replaceChildren();
-    const items = pairs.map((pair) => this.item(pair));
-    this.list.append(...items);
-    this.addLifetimes(items);
+    this.addItems(pairs.map((pair) => this.item(pair)));
     this.shown += pairs.length;
     if (pairs.length) this.from = keyAfter(fromBase64(pairs[pairs.length - 1].key));
     this.more.hidden = !answer.more;
@@ -348,8 +345,6 @@ class KeysView {
     this.summary.textContent = this.total
       ? `${range}${count(this.total)} ${this.total === 1 ? 'key' : 'keys'} at revision ${this.at.revision || answer.header.revision}`
       : noKeysText(this.at);
-    this.heads.hidden = this.list.childElementCount === 0;
-    this.mark();
     this.entries = pairs.slice(0, 1).map((pair) => ({ name: fromBase64(pair.key) }));
     this.showFirst();
   }
@@ -541,9 +536,7 @@ class KeysView {
 
   watch() {
     const { key, prefix } = this.at;
-    location.hash = key
-      ? `#/watch?k=${encodeURIComponent(escape(key))}`
-      : `#/watch?p=${encodeURIComponent(escape(prefix))}`;
+    location.hash = `#/watch?${key ? 'k' : 'p'}=${encodeURIComponent(escape(key ?? prefix))}`;
   }
 }
 

@@ -2,7 +2,7 @@
 
 import * as api from './api.js';
 import { escape, fromBase64, leaseName } from './bytes.js';
-import { button, confirm, count, duration, field, h, plural, poll, problemBox, table, toast } from './dom.js';
+import { button, confirm, count, duration, field, h, namesView, plural, poll, problemBox, table, toast } from './dom.js';
 import { link } from './keys.js';
 import { isTenant, mayWrite } from './session.js';
 
@@ -88,6 +88,8 @@ class LeasesView {
 
   matching() {
     const start = this.filter.value.trim().toLowerCase().replace(/^0x/, '');
+    // A whole ID, as in a key's link, matches only itself.
+    if (/^-?[0-9a-f]{16}$/.test(start)) return this.ids.filter((id) => leaseName(id) === start);
     const withoutZeros = (text) => text.replace(/^(-?)0*/, '$1');
     return this.ids.filter((id) => withoutZeros(leaseName(id)).startsWith(withoutZeros(start)));
   }
@@ -132,7 +134,7 @@ class LeasesView {
       // The keys in the row may be old, or not there yet.
       const answer = await api.call('lease/timetolive', { ID: id, keys: true }, this.signal);
       if (!(await this.agrees(id, (answer.keys ?? []).map(fromBase64)))) return;
-      await api.call('lease/revoke', { ID: id });
+      await api.write('v3/lease/revoke', { ID: id });
       toast(`Lease ${leaseName(id)} was revoked.`, 'good');
     } catch (error) {
       if (api.isAborted(error)) return;
@@ -142,17 +144,8 @@ class LeasesView {
   }
 
   agrees(id, keys) {
-    const body = [
-      h('p', {}, 'Revoke lease ', h('span', { class: 'mono' }, leaseName(id)), '?'),
-      h('p', {}, keys.length ? `${plural(keys.length, 'key')} will be deleted:` : 'It has no keys.'),
-      h(
-        'ul',
-        { class: 'plain mono block' },
-        keys.slice(0, 10).map((key) => h('li', {}, escape(key))),
-        keys.length > 10 ? h('li', {}, `… and ${count(keys.length - 10)} more`) : null,
-      ),
-    ];
-    return confirm('Revoke lease', keys.length ? body : body.slice(0, 2), 'Revoke');
+    const effect = keys.length ? [h('p', {}, `${plural(keys.length, 'key')} will be deleted:`), namesView(keys, (key) => escape(key))] : [h('p', {}, 'It has no keys.')];
+    return confirm('Revoke lease', [h('p', {}, 'Revoke lease ', h('span', { class: 'mono' }, leaseName(id)), '?'), ...effect], 'Revoke');
   }
 }
 

@@ -21,14 +21,8 @@ export function parse(text) {
       labels[name] = value.replace(/\\(.)/g, (_, char) => ESCAPES[char] ?? char);
     }
     const series = values.get(match[1]) ?? [];
-    series.push({ labels, value: number(match[3]) });
+    series.push({ labels, value: Number(match[3].replace('Inf', 'Infinity')) });
     values.set(match[1], series);
   }
   return { values, help };
-}
-
-function number(text) {
-  if (text === '+Inf') return Infinity;
-  if (text === '-Inf') return -Infinity;
-  return Number(text);
 }

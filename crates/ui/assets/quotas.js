@@ -1,15 +1,15 @@
 // The quotas that this user may see, with their usage.
 
 import * as api from './api.js';
-import { escape, fromBase64, sizeLike } from './bytes.js';
+import { decimalSize, escape, fromBase64 } from './bytes.js';
 import { count, h, poll, table } from './dom.js';
 
 const INTERVAL_MS = 5_000;
 /** The limits of a quota, as [label, field, format]. */
 const LIMITS = [
-  ['Size', 'bytes', sizeLike],
+  ['Size', 'bytes', decimalSize],
   ['Keys', 'keys', count],
-  ['History', 'history_bytes', sizeLike],
+  ['History', 'history_bytes', decimalSize],
 ];
 
 /** Returns a panel that stays hidden while there is no quota to show. `showRate` gets the user's rate limit, and true after a 429. */
@@ -40,7 +40,7 @@ function row(quota) {
     if (limit === null) return h('td', {}, format(used));
     const part = limit ? used / limit : 1;
     const bar = h('meter', { min: 0, max: 1, high: 0.9, value: part, 'aria-label': `${label} of ${prefix}` });
-    return h('td', { class: part >= 0.9 ? 'warn' : '' }, h('div', {}, h('div', {}, `${format(used, limit)} of ${format(limit, limit)}`), bar));
+    return h('td', { class: part >= 0.9 ? 'warn' : '' }, h('div', {}, h('div', {}, `${format(used)} of ${format(limit)}`), bar));
   });
   const note = quota.warn_only ? [' ', h('span', { class: 'tag' }, 'warn only')] : [];
   return h('tr', {}, h('th', { scope: 'row' }, h('span', { class: 'mono' }, prefix), ...note), ...cells);

@@ -1,6 +1,7 @@
 // The runbooks and the pages of the manual that they link to. It reads the part of Markdown that they use.
 
-import { h, table } from './dom.js';
+import * as api from './api.js';
+import { h, poll, table } from './dom.js';
 
 export const title = 'Runbooks';
 
@@ -9,6 +10,7 @@ export const PAGES = [
   'runbooks', 'autopilot', 'backup', 'cluster', 'data-corruption', 'flags', 'kubernetes', 'kvctl', 'migration', 'mirror',
   'operations', 'production', 'sizing', 'multi-tenancy', 'tls', 'versions', 'SECURITY',
 ];
+const RETRY_MS = 2_000;
 /** A block of code, a heading, a table, or a paragraph or item with the lines that continue it. */
 const BLOCK = /^ *```[^]*?```|^#.*|(?:^\|.*\n)+|^.+(?:\n(?! *(?:```|- |\d+\. )).+)*/gm;
 const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\*\w[^*`]*\*|\[[^\]]+\]\([^)]+\))/;
@@ -25,15 +27,20 @@ export function show(root, parameters, signal) {
   const page = PAGES.find((name) => name === parameters.get('page')) ?? PAGES[0];
   const article = h('article', { class: 'manual' });
   root.append(article);
-  fill(article, page, parameters.get('section'), signal).catch((error) => {
-    article.replaceChildren(h('p', { class: 'notice error' }, `${page}.md could not be loaded: ${error.message}`));
-  });
+  const loaded = new AbortController();
+  const load = async () => {
+    try {
+      fill(article, page, await api.getText(`ui/${page}.md`, signal), parameters.get('section'));
+      loaded.abort();
+    } catch (error) {
+      article.replaceChildren(h('p', { class: 'notice error' }, `${page}.md could not be loaded. ${api.explain(error)} Trying again…`));
+    }
+  };
+  poll(load, RETRY_MS, AbortSignal.any([signal, loaded.signal]));
 }
 
-async function fill(article, page, section, signal) {
-  const response = await fetch(`${page}.md`, { signal });
-  if (!response.ok) throw new Error(`HTTP status ${response.status}`);
-  article.append(...(await response.text()).match(BLOCK).map((text) => block(text, page)));
+function fill(article, page, markdown, section) {
+  article.replaceChildren(...markdown.match(BLOCK).map((text) => block(text, page)));
   const heading = [...article.children].find(
     (child) => child.dataset.section === section || child.previousElementSibling?.dataset.aliases?.split(' ').includes(section),
   );

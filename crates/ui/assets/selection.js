@@ -2,21 +2,23 @@
 
 import * as api from './api.js';
 import { escape } from './bytes.js';
-import { button, confirm, count, h, plural, toast } from './dom.js';
-import { offerUndo, rangeOf } from './undo.js';
+import { button, confirm, count, h, namesView, plural, toast } from './dom.js';
+import { offerUndo, offerUndoIfDeleted, rangeOf } from './undo.js';
 
 /** Number of entries in a transaction. Members accept 128. */
 const AT_ONCE = 100;
-const NAMED_MAX = 10;
 
 /** Makes the boxes of the entries in `list`, and a bar that offers to `remove(entries)` the chosen ones. */
 export function selectionView(list, remove) {
+  // A long list drops its first rows, whose entries stay selected.
+  const selected = new Set();
   const entries = new WeakMap();
-  const boxes = () => [...list.querySelectorAll('input[type=checkbox]')];
-  const chosen = () => boxes().filter((box) => box.checked).map((box) => entries.get(box));
+  const chosen = () => [...selected];
   const text = h('span', { role: 'status' });
+  const note = (box) => (box.checked ? selected.add(entries.get(box)) : selected.delete(entries.get(box)));
   const choose = (all) => {
-    for (const box of boxes()) box.checked = all;
+    if (!all) selected.clear();
+    for (const box of list.querySelectorAll('input[type=checkbox]')) note(Object.assign(box, { checked: all }));
     show();
   };
   const element = h(
@@ -28,18 +30,21 @@ export function selectionView(list, remove) {
     button('Delete…', () => remove(chosen()), { class: 'danger', 'aria-label': 'Delete the selected keys' }),
   );
   function show() {
-    const number = chosen().length;
-    element.hidden = number === 0;
-    text.textContent = `${count(number)} selected`;
+    element.hidden = selected.size === 0;
+    text.textContent = `${count(selected.size)} selected`;
   }
   return {
     element,
     clear: () => choose(false),
     /** Offers to delete the chosen entries. Returns null if there are none. */
-    remove: () => (chosen().length ? remove(chosen()) : null),
+    remove: () => (selected.size ? remove(chosen()) : null),
     box(entry) {
       // The arrow keys and x select without a mouse, so Tab need not stop at every entry.
-      const box = h('input', { type: 'checkbox', tabIndex: -1, title: 'Select (x)', 'aria-label': `Select ${escape(entry.name)}`, onchange: show });
+      const box = h('input', { type: 'checkbox', tabIndex: -1, title: 'Select (x)', 'aria-label': `Select ${escape(entry.name)}` });
+      box.addEventListener('change', () => {
+        note(box);
+        show();
+      });
       entries.set(box, entry);
       return box;
     },
@@ -51,27 +56,22 @@ export function selectionView(list, remove) {
   };
 }
 
-/** Runs `work` with some of the ranges at a time. */
-async function inParts(ranges, work) {
-  for (let start = 0; start < ranges.length; start += AT_ONCE) await work(ranges.slice(start, start + AT_ONCE));
-}
-
 /** Returns the number of keys, and the revision of the first look at them. */
 async function look(ranges) {
   let keys = 0;
   let revision = null;
-  await inParts(ranges, async (some) => {
-    const success = some.map((range) => ({ request_range: { ...range, count_only: true } }));
+  for (let start = 0; start < ranges.length; start += AT_ONCE) {
+    const success = ranges.slice(start, start + AT_ONCE).map((range) => ({ request_range: { ...range, count_only: true } }));
     const { header, responses } = await api.call('kv/txn', { success });
     revision ??= header.revision;
     for (const { response_range: found } of responses) keys += Number(found.count ?? 0);
-  });
+  }
   return { keys, revision };
 }
 
 /**
- * Deletes keys, and folders with all that is in them, after a confirmation. Resolves to true if something was
- * deleted. Asks again if other clients change keys in the meantime.
+ * Deletes keys, and folders with all that is in them, after a confirmation. Resolves to true if keys are
+ * known to be gone. Asks again if other clients change keys in the meantime.
  */
 export async function removeAll(entries) {
   const ranges = entries.map(rangeOf);
@@ -86,45 +86,51 @@ export async function removeAll(entries) {
         break;
       }
       if (!(await confirm('Delete keys', question(entries, keys, isAgain), `Delete ${plural(keys, 'key')}`))) break;
-      const unchanged = isAgain ? null : (BigInt(revision) + 1n).toString();
-      if (await removeEntries(entries, unchanged, deletions)) break;
+      if (await removeEntries(entries, revision, isAgain, deletions)) break;
     }
   } catch (error) {
     toast(api.explain(error), 'error');
   }
   const deleted = deletions.reduce((sum, { keys }) => sum + keys, 0);
-  if (deleted > 0) {
-    const names = escape(entries[0].name) + (entries.length > 1 ? ` and ${count(entries.length - 1)} more` : '');
-    offerUndo(`${names}: ${plural(deleted, 'key')} deleted. Until the next compaction, you can restore those that had no lease.`, deletions);
-  }
+  if (deleted > 0) offerUndo(`${nameAll(entries)}: ${plural(deleted, 'key')} deleted. Until the next compaction, you can restore those that had no lease.`, deletions);
   return isEmpty || deleted > 0;
 }
 
+function nameAll(entries) {
+  return escape(entries[0].name) + (entries.length > 1 ? ` and ${count(entries.length - 1)} more` : '');
+}
+
 function question(entries, keys, isAgain) {
-  const names = entries.slice(0, NAMED_MAX).map(({ name, isFolder }) => h('li', {}, `${escape(name)}${isFolder ? '…' : ''}`));
-  if (entries.length > NAMED_MAX) names.push(h('li', {}, `… and ${count(entries.length - NAMED_MAX)} more`));
   return [
     isAgain ? h('p', { class: 'notice', role: 'alert' }, 'Other clients have changed keys in the meantime. Delete them anyway?') : '',
     h('p', {}, `${plural(keys, 'key')} will be deleted:`),
-    h('ul', { class: 'plain mono block' }, names),
+    namesView(entries, ({ name, isFolder }) => `${escape(name)}${isFolder ? '…' : ''}`),
   ];
 }
 
 /**
- * Deletes entries, and adds what each transaction deleted to `deletions`. With `unchanged`, it stops and returns
- * false at a part in which a key has this revision or a newer one.
+ * Deletes the entries that were counted at `revision`, and adds what each transaction deleted to `deletions`. Unless it
+ * `isForced`, it stops and returns false at a part in which a key has changed since then. It also stops at a lost answer.
  */
-async function removeEntries(entries, unchanged, deletions) {
-  let changed = false;
-  await inParts(entries, async (some) => {
-    if (changed) return;
+async function removeEntries(entries, revision, isForced, deletions) {
+  const unchanged = { target: 'MOD', result: 'LESS', mod_revision: String(BigInt(revision) + 1n) };
+  for (let start = 0; start < entries.length; start += AT_ONCE) {
+    const some = entries.slice(start, start + AT_ONCE);
     const ranges = some.map(rangeOf);
-    const compare = unchanged ? ranges.map((range) => ({ ...range, target: 'MOD', result: 'LESS', mod_revision: unchanged })) : [];
-    const answer = await api.call('kv/txn', { compare, success: ranges.map((range) => ({ request_delete_range: range })) });
-    changed = !answer.succeeded;
-    const keys = (answer.responses ?? []).reduce((sum, { response_delete_range: gone }) => sum + Number(gone?.deleted ?? 0), 0);
-    // If nothing was deleted, the revision is that of another client's write.
-    if (keys > 0) deletions.push({ revision: answer.header.revision, entries: some, keys });
-  });
-  return !changed;
+    const compare = isForced ? [] : ranges.map((range) => ({ ...range, ...unchanged }));
+    try {
+      const answer = await api.write('v3/kv/txn', { compare, success: ranges.map((range) => ({ request_delete_range: range })) });
+      if (!answer.succeeded) return false;
+      const keys = answer.responses.reduce((sum, { response_delete_range: gone }) => sum + Number(gone?.deleted ?? 0), 0);
+      // If nothing was deleted, the revision is that of another write, such as a first attempt that the browser has repeated.
+      if (keys > 0) deletions.push({ revision: answer.header.revision, entries: some, keys });
+      else if (!isForced) offerUndoIfDeleted(`${nameAll(some)}: the keys were already gone.`, some, revision);
+    } catch (error) {
+      if (!error.isUnsure) throw error;
+      const rest = entries.length - start - some.length;
+      offerUndoIfDeleted(`${nameAll(some)}: ${api.explain(error)}${rest ? ` The other ${count(rest)} were not deleted.` : ''}`, some, revision);
+      break;
+    }
+  }
+  return true;
 }

@@ -3,7 +3,7 @@
 
 import * as api from './api.js';
 import { keyAfter, prefixRange } from './bytes.js';
-import { button, field, h, openDialog, problemBox } from './dom.js';
+import { button, field, h, openDialog, poll, problemBox, withStorage } from './dom.js';
 import { allowsRange, describe, toPermission } from './permissions.js';
 
 const STORED = 'kvd.session';
@@ -12,6 +12,7 @@ const STORED = 'kvd.session';
 export const session = { auth: false, user: null, roles: [], root: false, permissions: null };
 
 let changed = () => {};
+let isViewPublic = () => false;
 let asking = null;
 let refreshing = null;
 let isLoadingRoles = false;
@@ -21,20 +22,11 @@ let authRevision = null;
 let declined = false;
 
 function store(value) {
-  try {
-    if (value) sessionStorage.setItem(STORED, JSON.stringify(value));
-    else sessionStorage.removeItem(STORED);
-  } catch {
-    // Storage may be forbidden. The token then lasts until the page is closed.
-  }
+  withStorage(() => (value ? sessionStorage.setItem(STORED, JSON.stringify(value)) : sessionStorage.removeItem(STORED)));
 }
 
 function stored() {
-  try {
-    return JSON.parse(sessionStorage.getItem(STORED) ?? 'null');
-  } catch {
-    return null;
-  }
+  return withStorage(() => JSON.parse(sessionStorage.getItem(STORED)));
 }
 
 /** Returns true if the user is known to lack the role root. If its roles are unknown, the page lets the member decide. */
@@ -114,10 +106,11 @@ function forget() {
 
 /**
  * Restores the session after a reload, and asks if auth is enabled. A member without a quorum takes seconds to
- * answer that, so callers do not wait for the end.
+ * answer that, so callers do not wait for the end. While `isPublic()` is true, the form does not open by itself.
  */
-export async function begin(onChange) {
+export async function begin(onChange, isPublic) {
   changed = onChange;
+  isViewPublic = isPublic;
   if (!api.port.gateway) return;
   api.listen({ signIn: (error) => lost(error), denied: refresh });
   const kept = stored();
@@ -200,7 +193,7 @@ function lost(error) {
   forget();
   session.auth = true;
   changed();
-  if (declined) return;
+  if (declined || isViewPublic()) return;
   const reason = had ? 'Your session has ended. Please sign in again.' : '';
   signIn(/user name is empty/.test(error.message) ? '' : reason);
 }
@@ -233,16 +226,15 @@ export async function quorumNotice() {
 }
 
 /** Shows a quorum loss in the dialog for as long as it lasts. */
-async function showQuorum(dialog, problem) {
-  let isOpen = true;
-  dialog.closed.then(() => (isOpen = false));
+function showQuorum(dialog, problem) {
+  const closing = new AbortController();
+  dialog.closed.then(() => closing.abort());
   let shown = '';
-  while (isOpen) {
+  poll(async () => {
     const notice = await quorumNotice();
     if (notice !== shown) problem.show(notice);
     shown = notice;
-    await new Promise((resolve) => setTimeout(resolve, 2000));
-  }
+  }, 2_000, closing.signal);
 }
 
 async function form(reason) {
@@ -331,6 +323,7 @@ export async function showUser() {
     ),
     h('h3', {}, 'Permissions'),
     rights,
+    h('p', { class: 'muted' }, 'Signing out removes the token from this tab. A copy of it stays valid until it expires, or the password changes.'),
     h('div', { class: 'actions' }, button('Close', () => dialog.close()), out),
   );
   if ((await dialog.closed) === 'out') signOut();

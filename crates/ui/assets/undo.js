@@ -1,12 +1,13 @@
-// Takes changes back, and reports on that in a notice that outlives the view.
+// Restores deleted keys, and reports on that in a notice that outlives the view and a reload. It never deletes or
+// overwrites a key: `kvctl revert` has the rules for that.
 //
-// A large undo needs several transactions, so it can stop half-way. The notice then stays, even after a reload,
-// with the number of remaining keys and the command that finishes the undo.
+// A large undo needs several transactions, so it can stop half-way. The notice then has the number of remaining keys and
+// the command that finishes the undo.
 // @ts-check
 
 import * as api from './api.js';
 import { equal, escape, fromBase64, keyAfter, prefixRange, shellWord, toBase64 } from './bytes.js';
-import { button, count, h, lastingToast, pause, plural } from './dom.js';
+import { askBeforeLeaving, button, count, h, lastingToast, pause, plural, withStorage } from './dom.js';
 import { mayRead, session } from './session.js';
 
 const PAGE = 2_000;
@@ -21,18 +22,20 @@ const READ_AT_ONCE = 25;
 /** Number of seconds for which an undo waits for a rate limit. */
 const WAITS_MAX = 10;
 const NAMED_MAX = 3;
-/** Begins the names under which the tab stores its unfinished undos. */
+const RETRY_MS = 2_000;
+/** Begins the names under which the tab stores its offered and unfinished undos. */
 const STORAGE_PREFIX = 'kvd.undo.';
 /** Stands for the endpoints in a command if kvctl cannot use the page's address. */
 const UNKNOWN_ENDPOINTS = 'CLIENT_URLS';
 const HIDE_VALUES = '--show-values=false';
 
 /**
- * A step gives `key`, which is in Base64, its value at the revision `from`, or deletes it if that is null. It
- * requires the key's last change to be `seen`, which is '0' for an absent key.
- * @typedef {{ key: string, seen: string, from: string | null, value?: string }} Step
+ * A step gives `key`, which is in Base64, its value at the revision `from`, unless the key exists.
+ * @typedef {{ key: string, from: string, value?: string }} Step
  * @typedef {{ name: Uint8Array, isFolder: boolean }} Entry
  * @typedef {{ revision: string, entries: Entry[], keys: number }} Deletion
+ * @typedef {{ revision: string, ranges: { key: string, range_end?: string }[], keys: number, link: string }} StoredDeletion
+ * @typedef {{ text: string, command: string, deletions: StoredDeletion[] }} Offer
  * @typedef {{ command: string, note?: string }} Remedy
  */
 
@@ -64,75 +67,146 @@ export async function keysAt(range, revision, signal) {
  * @param {Deletion[]} deletions
  */
 export function offerUndo(text, deletions) {
+  showOffer({
+    text,
+    command: deletions.toReversed().flatMap(deletionCommands).join('\n'),
+    deletions: deletions.map(({ revision, entries, keys }) => {
+      const link = changesLink(entries, { since: BigInt(revision) - 1n, until: revision });
+      return { revision, ranges: entries.map(rangeOf), keys, link };
+    }),
+  });
+}
+
+/** @param {Offer} offer */
+function showOffer(offer) {
+  const { text, command, deletions } = offer;
   const notice = lastingToast();
-  let leased = 0;
   const plan = async () => {
     const steps = new Map();
     // If a key was deleted twice, its last value counts.
-    for (const { revision, entries } of deletions) {
+    for (const { revision, ranges } of deletions) {
       const from = String(BigInt(revision) - 1n);
-      for (const { name, isFolder } of entries) {
-        const { keys } = await keysAt(isFolder ? prefixRange(name) : { key: name, end: new Uint8Array(0) }, from);
-        for (const [key, { isLeased }] of keys) steps.set(key, isLeased ? null : { key, seen: '0', from });
+      for (const range of ranges) {
+        const { keys } = await keysAt({ key: fromBase64(range.key), end: fromBase64(range.range_end) }, from);
+        for (const [key, { isLeased }] of keys) steps.set(key, isLeased ? null : { key, from });
       }
     }
     const unleased = [...steps.values()].filter(Boolean);
-    leased = steps.size - unleased.length;
-    return unleased;
+    return { steps: unleased, leased: steps.size - unleased.length };
   };
   const undo = new Undo(notice, {
     plan,
     check: () => checkDeletions(deletions),
     total: deletions.reduce((sum, { keys }) => sum + keys, 0),
-    command: deletions.toReversed().flatMap(deletionCommands).join('\n'),
+    command,
     oldest: Number(deletions[0].revision) - 1,
-    skipsExisting: true,
-    summary: (keys) => `${keys} restored.${leased ? ` Skipped ${plural(leased, 'key')} with a lease.` : ''}`,
   });
-  notice.show('good', text, [button('Undo', () => undo.run())]);
+  withStorage(() => sessionStorage.setItem(undo.id, JSON.stringify(offer)));
+  const links = deletions.map(({ revision, link }) => link && [' ', h('a', { href: link }, `Show revision ${revision}`)]);
+  notice.show('good', [text, links], [button('Undo', () => undo.run())], () => withStorage(() => sessionStorage.removeItem(undo.id)));
+}
+
+/** Returns the URL of the changes to `entries` in a period, or '' if the user may not read the folder that contains them. */
+function changesLink(entries, period) {
+  const folder = commonFolder(entries);
+  return mayRead(prefixRange(folder)) ? `#/changes?${new URLSearchParams({ p: escape(folder), ...period })}` : '';
+}
+
+/**
+ * Shows `text` about a deletion whose revision is not known, and reads `entries` again until the member answers. Offers
+ * an undo if their keys, which existed at the revision `since`, are gone.
+ */
+export async function offerUndoIfDeleted(text, entries, since) {
+  const notice = lastingToast();
+  const link = changesLink(entries, { since });
+  const show = (result) => notice.show('error', [`${text} ${result} `, link && h('a', { href: link }, 'Show what has changed')], []);
+  show('Reading the keys again…');
+  while (notice.element.isConnected) {
+    try {
+      const deletion = await findDeletion(entries, since);
+      if (deletion) {
+        notice.element.remove();
+        offerUndo(`${text} A new read shows that revision ${deletion.revision} deleted ${plural(deletion.keys, 'key')}.`, [deletion]);
+      } else show('A new read shows that nothing has been deleted so far.');
+      document.dispatchEvent(new Event('keys-changed'));
+      return;
+    } catch (error) {
+      if (!error.interrupted && !error.throttled) return show(`The keys could not be read again. ${api.explain(error)}`);
+      await pause(RETRY_MS);
+    }
+  }
+}
+
+/**
+ * Finds the revision that deleted the last of the keys that `entries` had at the revision `since`, by bisection. Returns
+ * null if such a key still exists.
+ * @returns {Promise<Deletion | null>}
+ */
+async function findDeletion(entries, since) {
+  const ranges = entries.map(rangeOf);
+  const look = async (revision) => {
+    const { header, responses } = await readAt(ranges, revision, { max_create_revision: since, limit: '1', keys_only: true });
+    return { latest: BigInt(header.revision), isGone: responses.every(({ response_range: range }) => !range.kvs?.length) };
+  };
+  const now = await look(0);
+  if (!now.isGone) return null;
+  let before = BigInt(since);
+  let after = now.latest;
+  while (after - before > 1n) {
+    const middle = (before + after) / 2n;
+    const { isGone } = await look(middle).catch((error) => (error.compacted ? { isGone: false } : Promise.reject(error)));
+    if (isGone) after = middle;
+    else before = middle;
+  }
+  return { revision: String(after), entries, keys: await countAt(ranges, before) };
 }
 
 /**
  * Throws unless the cluster's history contains `deletions`. Their notice can outlive a restore, or the forwarding of
  * a port, and cluster IDs need not differ.
- * @param {Deletion[]} deletions
+ * @param {StoredDeletion[]} deletions
  */
 async function checkDeletions(deletions) {
-  for (const { revision, entries, keys } of deletions) {
-    if ((await countAt(entries, BigInt(revision) - 1n)) < keys || (await countAt(entries, revision)) > 0) {
+  for (const { revision, ranges, keys } of deletions) {
+    if ((await countAt(ranges, BigInt(revision) - 1n)) < keys || (await countAt(ranges, revision)) > 0) {
       throw new api.ApiError(409, null, `Revision ${revision} did not delete these keys here: check that this address still leads to the same cluster.`);
     }
   }
 }
 
-async function countAt(entries, revision) {
-  const success = entries.map((entry) => ({ request_range: { ...rangeOf(entry), revision: String(revision), count_only: true } }));
-  const { responses } = await api.call('kv/txn', { success });
+function readAt(ranges, revision, options) {
+  return api.call('kv/txn', { success: ranges.map((range) => ({ request_range: { ...range, ...options, revision: String(revision) } })) });
+}
+
+async function countAt(ranges, revision) {
+  const { responses } = await readAt(ranges, revision, { count_only: true });
   return responses.reduce((sum, { response_range: range }) => sum + Number(range.count ?? 0), 0);
 }
 
 /**
- * Runs `steps`, which take back the changes in `range` between two revisions. Stops if another client has
- * changed a key.
- * @param {Step[]} steps
+ * Gives `keys`, which were deleted from `range`, their values at the revision `from`. `leased` is the number of deleted
+ * keys that are left out because they had a lease.
+ * @param {Uint8Array[]} keys
  */
-export function undoPeriod(steps, range, from, until) {
+export function restore(keys, leased, range, from, until) {
+  // `--only-deleted` requires a prefix.
+  const isPrefix = equal(range.end, prefixRange(range.key).end) || equal(range.key, range.end);
   return new Undo(lastingToast(), {
-    plan: async () => steps,
-    total: steps.length,
-    command: rangeCommand(range, `--to=${from} --until=${until}`),
+    plan: async () => ({ steps: keys.map((key) => ({ key: toBase64(key), from })), leased }),
+    total: keys.length,
+    command: isPrefix ? rangeCommand(range, `--to=${from} --until=${until} --only-deleted`) : '',
     oldest: Number(from),
-    skipsExisting: false,
-    summary: (keys) => `${keys} reverted to revision ${from}.`,
   }).run();
 }
 
-/** Shows the undos that were unfinished when the page was reloaded. */
-export function showUnfinished() {
-  withStorage((storage) => {
-    for (const id of Object.keys(storage).filter((name) => name.startsWith(STORAGE_PREFIX))) {
-      const { left, ...remedy } = JSON.parse(storage.getItem(id));
-      showStopped(lastingToast(), id, `An undo stopped with up to ${left} left.`, remedy, []);
+/** Shows the undos that were offered or unfinished when the page was reloaded. */
+export function showStoredUndos() {
+  withStorage(() => {
+    const undos = Object.keys(sessionStorage).filter((id) => id.startsWith(STORAGE_PREFIX)).map((id) => ({ id, ...JSON.parse(sessionStorage.getItem(id)) }));
+    const age = (undo) => Number(undo.deletions?.[0].revision ?? Number.MAX_SAFE_INTEGER);
+    for (const undo of undos.toSorted((a, b) => age(a) - age(b))) {
+      if (undo.deletions) showOffer(undo);
+      else showStopped(lastingToast(), undo.id, `An undo stopped with up to ${undo.left} left.`, undo, []);
     }
   });
 }
@@ -146,6 +220,7 @@ class Undo {
     this.steps = null;
     this.total = task.total;
     this.written = 0;
+    this.leased = 0;
     this.existing = [];
     this.atOnce = WRITTEN_AT_ONCE;
     this.waits = 0;
@@ -158,8 +233,7 @@ class Undo {
   }
 
   async run() {
-    const askBeforeLeaving = (event) => event.preventDefault();
-    addEventListener('beforeunload', askBeforeLeaving);
+    const stopAsking = askBeforeLeaving();
     try {
       this.showProgress();
       await this.task.check?.().catch((error) => {
@@ -167,7 +241,7 @@ class Undo {
         if (!error.compacted) throw error;
       });
       if (!this.steps) {
-        this.steps = await this.task.plan();
+        ({ steps: this.steps, leased: this.leased } = await this.task.plan());
         this.total = this.steps.length;
       }
       while (this.steps.length) {
@@ -176,21 +250,19 @@ class Undo {
       }
       this.showResult();
     } catch (error) {
-      // A full quota has the same status as a rate limit.
-      const reason = error.throttled ? error.message : api.explain(error);
       const remedy = error.compacted ? await remedyFromBackup(this.task) : { command: this.task.command };
       this.remember(remedy);
-      const text = `The undo stopped with ${this.isUnsure ? 'up to ' : ''}${this.left()} left. ${reason}`;
+      const text = `The undo stopped with ${this.isUnsure ? 'up to ' : ''}${this.left()} left. ${api.explain(error)}`;
       const mayPass = error instanceof api.ApiError && !error.compacted;
       showStopped(this.notice, this.id, text, remedy, mayPass ? [button('Continue', () => this.run())] : []);
     }
-    removeEventListener('beforeunload', askBeforeLeaving);
-    document.dispatchEvent(new Event('keys-restored'));
+    stopAsking();
+    document.dispatchEvent(new Event('keys-changed'));
   }
 
   /** @param {Remedy} remedy */
   remember(remedy) {
-    withStorage((storage) => storage.setItem(this.id, JSON.stringify({ left: this.left(), ...remedy })));
+    withStorage(() => sessionStorage.setItem(this.id, JSON.stringify({ left: this.left(), ...remedy })));
   }
 
   showProgress() {
@@ -200,17 +272,18 @@ class Undo {
   }
 
   showResult() {
-    withStorage((storage) => storage.removeItem(this.id));
+    withStorage(() => sessionStorage.removeItem(this.id));
     const { length } = this.existing;
     const names = this.existing.slice(0, NAMED_MAX).map(({ key }) => escape(fromBase64(key)));
     const kept = length ? ` Skipped ${plural(length, 'key')} that existed again: ${names.join(', ')}${length > NAMED_MAX ? ', …' : ''}` : '';
-    this.notice.show('good done', this.task.summary(plural(this.written, 'key')) + kept, []);
+    const leased = this.leased ? ` Skipped ${plural(this.leased, 'key')} with a lease.` : '';
+    this.notice.show('good done', `${plural(this.written, 'key')} restored.${leased}${kept}`, []);
   }
 
   /** Returns the steps for the next transaction, with their values. */
   async nextPart() {
     const part = this.steps.slice(0, this.atOnce);
-    const lacksValue = (step) => step.from !== null && step.value === undefined;
+    const lacksValue = (step) => step.value === undefined;
     let bytes = 0;
     for (const [index, step] of part.entries()) {
       if (lacksValue(step)) {
@@ -227,12 +300,12 @@ class Undo {
 
   async writePart() {
     const part = await this.nextPart();
-    const answer = await api.call('kv/txn', {
-      compare: part.map(({ key, seen }) => ({ target: 'MOD', result: 'EQUAL', key, mod_revision: seen })),
-      success: part.map(({ key, from, value }) => (from === null ? { request_delete_range: { key } } : { request_put: { key, value } })),
+    const answer = await api.write('v3/kv/txn', {
+      compare: part.map(({ key }) => ({ target: 'CREATE', result: 'EQUAL', key, create_revision: '0' })),
+      success: part.map(({ key, value }) => ({ request_put: { key, value } })),
       failure: part.map(({ key }) => ({ request_range: { key, keys_only: !this.isUnsure } })),
     }).catch((error) => {
-      this.isUnsure ||= !(error.status >= 400 && error.status < 500);
+      this.isUnsure ||= error.isUnsure;
       throw error;
     });
     this.waits = 0;
@@ -240,10 +313,10 @@ class Undo {
       this.written += this.steps.splice(0, part.length).length;
     } else {
       const current = new Map(part.map((step, i) => [step, answer.responses[i].response_range.kvs?.[0]]));
-      const changed = part.filter((step) => (current.get(step)?.mod_revision ?? '0') !== step.seen);
-      // The write whose answer was lost may have made these changes.
-      const foreign = changed.filter((step) => !(this.isUnsure && isResultOf(step, current.get(step))));
-      if (foreign.length && !this.task.skipsExisting) throw new Error(`${escape(fromBase64(foreign[0].key))} was changed in the meantime, and will keep that change.`);
+      const changed = part.filter((step) => current.get(step));
+      // The write whose answer was lost may have created these keys.
+      const isOwn = (step, { value = '', lease = '0' }) => this.isUnsure && value === step.value && lease === '0';
+      const foreign = changed.filter((step) => !isOwn(step, current.get(step)));
       this.existing.push(...foreign);
       this.written += changed.length - foreign.length;
       this.steps.splice(0, part.length, ...part.filter((step) => !changed.includes(step)));
@@ -254,14 +327,9 @@ class Undo {
   /** Throws `error` unless a smaller or later request may succeed. */
   async prepareRetry(error) {
     if (error.tooLarge && this.atOnce > 1) this.atOnce = Math.floor(this.atOnce / 2);
-    else if (error.throttled && /too many requests/.test(error.message) && this.waits++ < WAITS_MAX) await pause(1_000);
+    else if (error.throttled && this.waits++ < WAITS_MAX) await pause(1_000);
     else throw error;
   }
-}
-
-/** Returns true if `pair`, which is undefined for an absent key, is what `step` writes. */
-function isResultOf(step, pair) {
-  return pair ? (pair.value ?? '') === step.value && (pair.lease ?? '0') === '0' : step.from === null;
 }
 
 /**
@@ -274,7 +342,7 @@ async function remedyFromBackup({ command, oldest }) {
   if (backup && !backup.enabled) return impossible('this member has no continuous backup');
   const isInGap = backup?.gaps?.some((gap) => gap.first_revision <= oldest && oldest <= gap.last_revision);
   if (isInGap || backup?.ranges?.[0]?.first_revision > oldest) return impossible(`the continuous backup lacks revision ${oldest}`);
-  if (!command) return impossible('the range contains a zero byte');
+  if (!command) return impossible('kvctl cannot name just these keys');
   const source = backup?.to ? shellWord(backup.to) : 'BACKUP_URL';
   const flags = ` --from-backup=${source}${backup?.key ? ' --backup-key-file=KEY_FILE' : ''}`;
   const needs = backup?.to ? 'The command needs access to the backup.' : "Replace BACKUP_URL with the URL from kvd's --backup-to.";
@@ -284,23 +352,25 @@ async function remedyFromBackup({ command, oldest }) {
   };
 }
 
-function showStopped(notice, id, text, remedy, actions) {
-  const { command, note } = remedy;
+/** Shows a command, and what to do with it. `purpose` begins the sentence. */
+export function commandView(purpose, command) {
   const certificates = location.protocol === 'https:' ? ' with your TLS flags' : '';
   const replacing = command.includes(`=${UNKNOWN_ENDPOINTS}`) ? `replace ${UNKNOWN_ENDPOINTS} with this cluster's endpoints, and ` : '';
-  const advice = command
-    ? [h('p', {}, `To finish it, ${replacing}run this${certificates}:`), h('pre', { class: 'mono block' }, `${command}\n`)]
-    : !note && h('p', {}, 'To finish it, compare the keys again.');
-  notice.show('error', [text, note && ` ${note}`, advice], actions, () => withStorage((storage) => storage.removeItem(id)));
+  return [h('p', {}, `${purpose}, ${replacing}run this${certificates}:`), h('pre', { class: 'mono block' }, `${command}\n`)];
 }
 
-/** @param {(storage: Storage) => void} work */
-function withStorage(work) {
-  try {
-    work(sessionStorage);
-  } catch {
-    // Storage may be forbidden. A notice then lasts until the page is reloaded.
-  }
+function showStopped(notice, id, text, remedy, actions) {
+  const { command, note } = remedy;
+  const advice = command ? commandView('To finish it', command) : !note && h('p', {}, 'To finish it, compare the keys again.');
+  notice.show('error', [text, note && ` ${note}`, advice], actions, () => withStorage(() => sessionStorage.removeItem(id)));
+}
+
+/** Returns the folder that contains all entries, or the name of the only one. */
+function commonFolder(entries) {
+  const [{ name: first }] = entries;
+  // An argument cannot contain a zero byte.
+  const end = first.findIndex((byte, i) => byte === 0 || entries.some(({ name }) => name[i] !== byte));
+  return end < 0 ? first : first.subarray(0, first.subarray(0, end).lastIndexOf('/'.charCodeAt(0)) + 1);
 }
 
 /**
@@ -310,9 +380,7 @@ function withStorage(work) {
  */
 function deletionCommands({ revision, entries }) {
   const names = entries.map(({ name }) => name);
-  // An argument cannot contain a zero byte.
-  const end = names[0].findIndex((byte, i) => byte === 0 || names.some((name) => name[i] !== byte));
-  const common = end < 0 ? names[0] : names[0].subarray(0, names[0].subarray(0, end).lastIndexOf('/'.charCodeAt(0)) + 1);
+  const common = commonFolder(entries);
   const target = `--undo=${revision}`;
   if (mayRead(prefixRange(common))) return [revertCommand([common], target)];
   const prefixes = names.filter((name) => mayRead(prefixRange(name)));
@@ -323,7 +391,7 @@ function deletionCommands({ revision, entries }) {
 }
 
 /** Returns the command for exactly this range, or '' if a bound contains a zero byte, which no argument can. */
-function rangeCommand({ key, end }, target) {
+export function rangeCommand({ key, end }, target) {
   // A single zero byte stands for no bound.
   const [first, limit] = [key, end].map((bound) => (bound.length === 1 && bound[0] === 0 ? new Uint8Array(0) : bound));
   if (first.includes(0)) return '';

@@ -1,9 +1,10 @@
 // Users, roles and their permissions, for administrators.
 
 import * as api from './api.js';
-import { prefixRange, toBase64, unescape } from './bytes.js';
+import { equal, prefixRange, toBase64, unescape } from './bytes.js';
 import { button, confirm, field, h, openDialog, problemBox, table, toast } from './dom.js';
 import { KIND_NAMES, describe, toPermission } from './permissions.js';
+import { session } from './session.js';
 
 export const title = 'Users';
 
@@ -43,6 +44,7 @@ class UsersView {
       this.names = roles.roles ?? [];
       const held = await Promise.all(names.map((name) => ask('user/get', { name })));
       const given = await Promise.all(this.names.map((role) => ask('role/get', { role })));
+      const focused = document.activeElement.ariaLabel;
       this.showState(status.enabled === true);
       this.users.body.replaceChildren(
         ...names.map((name, i) => this.users.label(this.user(name, held[i].roles ?? []))),
@@ -54,6 +56,8 @@ class UsersView {
       this.roles.element.hidden = this.names.length === 0;
       this.problem.show('');
       this.body.hidden = false;
+      // The rows are new, and a user of the keyboard should not have to start at the top.
+      if (focused) this.body.querySelector(`[aria-label="${CSS.escape(focused)}"]`)?.focus();
     } catch (error) {
       if (api.isAborted(error)) return;
       this.body.hidden = true;
@@ -79,40 +83,50 @@ class UsersView {
   /** Makes a change, and shows the result. */
   async change(path, body, what) {
     try {
-      await api.call(path, body);
+      await api.write(`v3/${path}`, body);
       toast(`${what}: done.`, 'good');
     } catch (error) {
       toast(api.explain(error), 'error');
     }
-    this.load();
+    await this.load();
   }
 
   user(name, roles) {
-    const tags = roles.map((role) =>
-      removable(role, `Revoke the role ${role} from ${name}`, () =>
-        this.change('auth/user/revoke', { name, role }, `Role ${role} revoked from ${name}`),
-      ),
-    );
-    const free = this.names.filter((role) => !roles.includes(role));
-    // The role root need not exist to be granted.
-    if (!roles.includes('root') && !free.includes('root')) free.push('root');
-    const grant = h('select', { 'aria-label': `Grant ${name} a role` }, h('option', { value: '' }, 'Grant a role…'), free.map((role) => h('option', {}, role)));
-    grant.addEventListener('change', () =>
-      this.change('auth/user/grant', { user: name, role: grant.value }, `Role ${grant.value} granted to ${name}`),
-    );
+    const revoke = async (role) => {
+      const warning = 'This is your own user. You will lose full access, and only another user with the role root can give it back.';
+      if (role === 'root' && name === session.user && !(await confirm('Revoke your own root role', h('p', {}, warning), 'Revoke'))) return;
+      await this.change('auth/user/revoke', { name, role }, `Role ${role} revoked from ${name}`);
+    };
+    const tags = roles.map((role) => removable(role, `Revoke the role ${role} from ${name}`, () => revoke(role)));
     return h(
       'tr',
       {},
       h('th', { scope: 'row' }, name),
-      h('td', {}, h('div', { class: 'tags' }, tags, grant)),
+      h('td', {}, h('div', { class: 'tags' }, tags, this.roleChoice(name, roles))),
       h(
         'td',
         { class: 'end' },
         button('Password…', () => this.newPassword(name), { 'aria-label': `New password for ${name}` }),
         ' ',
-        this.deletion(`user ${name}`, 'auth/user/delete', { name }),
+        this.deletion(`user ${name}`, 'auth/user/delete', { name }, name === session.user ? ' It is your own user, so you will be signed out.' : ''),
       ),
     );
+  }
+
+  /** Returns a list of the roles that a user lacks, and a button. Choosing grants nothing, because any key press can choose. */
+  roleChoice(user, roles) {
+    // The role root need not exist to be granted.
+    const free = [...new Set([...this.names, 'root'])].filter((role) => !roles.includes(role));
+    const list = h('select', { 'aria-label': `Grant ${user} a role` }, h('option', { value: '' }, 'Grant a role…'), free.map((value) => h('option', { value }, value)));
+    const grant = button('Grant', async () => {
+      const role = list.value;
+      const warning = `${user} will be able to read, change and delete every key, user and member.`;
+      if (role === 'root' && !(await confirm('Grant the role root', h('p', {}, warning), 'Grant'))) return;
+      list.focus();
+      await this.change('auth/user/grant', { user, role }, `Role ${role} granted to ${user}`);
+    }, { hidden: true, 'aria-label': `Grant ${user} the chosen role` });
+    list.addEventListener('change', () => (grant.hidden = list.value === ''));
+    return [list, grant];
   }
 
   role(name, permissions) {
@@ -139,34 +153,34 @@ class UsersView {
     );
   }
 
-  deletion(what, path, body) {
+  deletion(what, path, body, warning = '') {
     const ask = async () => {
-      if (await confirm(`Delete ${what}`, h('p', {}, `Delete the ${what}?`), 'Delete')) this.change(path, body, `Delete ${what}`);
+      if (await confirm(`Delete ${what}`, h('p', {}, `Delete the ${what}?${warning}`), 'Delete')) this.change(path, body, `Delete ${what}`);
     };
     return button('Delete…', ask, { class: 'danger', 'aria-label': `Delete ${what}` });
   }
 
   addUser() {
     const name = h('input', { name: 'name', required: true, autocomplete: 'off', spellcheck: false });
-    const password = h('input', { name: 'password', type: 'password', required: true, autocomplete: 'new-password' });
-    this.form('New user', 'Add', [field('Name', name), field('Password', password)], () =>
-      api.call('auth/user/add', { name: name.value, password: password.value }),
+    const { password, fields } = passwordFields();
+    this.form('New user', 'Add', [field('Name', name), fields], () =>
+      api.write('v3/auth/user/add', { name: name.value, password: password.value }),
     );
   }
 
   newPassword(name) {
-    const password = h('input', { name: 'password', type: 'password', required: true, autocomplete: 'new-password' });
     const hint = this.isOn ? undefined : `The password cannot be tested while authentication is off. ${PASSWORDLESS}`;
-    this.form(`New password for ${name}`, 'Change', [field('Password', password, hint)], async () => {
+    const { password, fields } = passwordFields(hint);
+    this.form(`New password for ${name}`, 'Change', fields, async () => {
       const login = { name, password: password.value };
-      await api.call('auth/user/changepw', login);
+      await api.write('v3/auth/user/changepw', login);
       if (this.isOn) await verifyPassword(login);
     });
   }
 
   addRole() {
     const name = h('input', { name: 'name', required: true, autocomplete: 'off', spellcheck: false });
-    this.form('New role', 'Add', [field('Name', name)], () => api.call('auth/role/add', { name: name.value }));
+    this.form('New role', 'Add', [field('Name', name)], () => api.write('v3/auth/role/add', { name: name.value }));
   }
 
   grant(role) {
@@ -174,16 +188,16 @@ class UsersView {
     const kind = h('select', { name: 'kind' }, options(Object.entries(KIND_NAMES)));
     const scope = h('select', { name: 'scope' }, options([['prefix', 'all keys that begin with'], ['key', 'the key']]));
     const key = h('input', { name: 'key', class: 'mono', autocomplete: 'off', spellcheck: false });
-    this.form(`New permission for ${role}`, 'Grant', [field('Access', kind), field('Range', scope), field('Name', key, 'Leave empty to match every key.')], () => {
+    this.form(`New permission for ${role}`, 'Grant', [field('Access', kind), field('Range', scope), field('Name', key, 'Leave empty to match every key.')], async () => {
       const bytes = unescape(key.value);
       if (scope.value === 'key' && bytes.length === 0) throw new Error('The key must not be empty.');
       const range = scope.value === 'key' ? { key: bytes, end: new Uint8Array(0) } : prefixRange(bytes);
       const perm = { permType: kind.value, key: toBase64(range.key), range_end: toBase64(range.end) };
-      return api.call('auth/role/grant', { name: role, perm });
+      return (await agreesToGrant(role, perm, bytes.length === 0)) && api.write('v3/auth/role/grant', { name: role, perm });
     });
   }
 
-  /** Shows a form until `work` succeeds or the user leaves it. */
+  /** Shows a form until `work` succeeds or the user leaves it. If `work` resolves to false, the form stays. */
   async form(heading, label, fields, work) {
     if (this.body.hidden) return;
     const dialog = openDialog(heading, { class: 'narrow' });
@@ -193,19 +207,39 @@ class UsersView {
       event.preventDefault();
       submit.disabled = true;
       try {
-        await work();
-        dialog.close(true);
+        if ((await work()) !== false) return dialog.close(true);
       } catch (error) {
         problem.show(api.explain(error));
-      } finally {
-        submit.disabled = false;
+        if (error.isUnsure) this.load();
       }
+      submit.disabled = false;
+      if (!dialog.element.contains(document.activeElement)) submit.focus();
     };
     const actions = h('div', { class: 'actions' }, button('Cancel', () => dialog.close()), submit);
     dialog.content.append(h('form', { onsubmit }, fields, problem.element, actions));
     dialog.content.querySelector('input, select').focus();
     if (await dialog.closed) this.load();
   }
+}
+
+/** Returns the input for a new password, and the fields that contain it. It can be shown, because a typo locks the user out. */
+function passwordFields(hint) {
+  const password = h('input', { name: 'password', type: 'password', required: true, autocomplete: 'new-password', spellcheck: false });
+  const shown = h('input', { type: 'checkbox', name: 'shown', onchange: () => (password.type = shown.checked ? 'text' : 'password') });
+  return { password, fields: [field('Password', password, hint), h('label', { class: 'choice' }, shown, 'Show the password')] };
+}
+
+/** Asks first if a permission covers every key, or if it takes access away by replacing one for the same range. */
+async function agreesToGrant(role, perm, isForAllKeys) {
+  const wanted = toPermission(perm);
+  const { perm: held = [] } = await api.call('auth/role/get', { role });
+  const old = held.map(toPermission).find(({ key, end }) => equal(key, wanted.key) && equal(end, wanted.end));
+  const warnings = isForAllKeys ? [`The name is empty, so this permission covers every key: ${role} may ${KIND_NAMES[wanted.kind]} all keys.`] : [];
+  if (old && old.kind !== wanted.kind && wanted.kind !== 'READWRITE') {
+    const lost = wanted.kind === 'READ' ? 'write' : 'read';
+    warnings.push(`This replaces the permission to ${KIND_NAMES[old.kind]} ${describe(old).text}, so ${role} loses that ${lost} access.`);
+  }
+  return warnings.length === 0 || confirm('Grant this permission?', warnings.map((text) => h('p', {}, text)), 'Grant');
 }
 
 /** Tries a new password. Like etcd, the member accepts and ignores one for a user who cannot have a password. */

@@ -1,7 +1,7 @@
 // Shows a value as text, JSON or hex, and an object of Kubernetes as YAML.
 
 import { explain } from './api.js';
-import { hexDump, isReadable, escape, size, toText, utf8 } from './bytes.js';
+import { equal, hexDump, isReadable, escape, lineEndOf, size, toText, utf8 } from './bytes.js';
 import { diffView } from './diff.js';
 import { button, copy, h } from './dom.js';
 import { kubernetesObject, mayBeObject } from './kubernetes.js';
@@ -9,8 +9,16 @@ import { kubernetesObject, mayBeObject } from './kubernetes.js';
 /** Number of bytes of a value that are shown at first. */
 const SHOWN_MAX = 32 * 1024;
 const HEX_SHOWN_MAX = 4 * 1024;
+/** Deeper JSON stays on one line, because its indentation would grow with the square of the depth. */
+const DEPTH_MAX = 64;
+const BYTE_ORDER_MARK = '\ufeff';
 
-const TOKEN = /\s+|"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/gu;
+const TOKEN = /\s+|"[^"\\]*(?:\\.[^"\\]*)*"|[{}[\],:]|[^\s"{}[\],:]+/gu;
+
+/** Parses JSON, which may begin with a byte order mark. */
+export function parseJson(text) {
+  return JSON.parse(text.startsWith(BYTE_ORDER_MARK) ? text.slice(1) : text);
+}
 
 /**
  * Formats JSON as tokens [kind, text]. Returns null if the text is not JSON. Numbers and strings are not
@@ -18,14 +26,14 @@ const TOKEN = /\s+|"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s"{}[\],:]+/gu;
  */
 export function layOutJson(text) {
   try {
-    JSON.parse(text);
+    parseJson(text);
   } catch {
     return null;
   }
   const tokens = text.match(TOKEN).filter((token) => token.trim() !== '');
-  const out = [];
+  const out = text.startsWith(BYTE_ORDER_MARK) ? [['space', BYTE_ORDER_MARK]] : [];
   let depth = 0;
-  const line = () => out.push(['space', `\n${'  '.repeat(depth)}`]);
+  const line = () => depth <= DEPTH_MAX && out.push(['space', `\n${'  '.repeat(depth)}`]);
   tokens.forEach((token, at) => {
     const next = tokens[at + 1];
     if (token === '{' || token === '[') {
@@ -73,39 +81,46 @@ function withObjects(values, render) {
   return box;
 }
 
-/** Shows the differences of two values. `before` is null for a new key. */
+/** Shows the differences of two values. Either is null if the key does not exist then. */
 export function valueDiff(before, after) {
-  const values = before ? [before, after] : [after];
+  const note = (text) => h('p', { class: 'muted' }, text);
+  if (before && after && equal(before, after)) return note('The values are the same.');
+  const values = [before, after].map((bytes) => bytes ?? new Uint8Array(0));
+  if (values.every((bytes) => bytes.length === 0)) return note('The value is empty.');
+  const exactDiff = () => diffView(...exactTexts(values));
   return withObjects(values, (objects) => {
     const texts = objects.some(Boolean)
-      ? objects.map((object, i) => object?.yaml.trimEnd() ?? comparable(values[i])[0])
-      : comparable(...values);
-    return diffView(before ? texts[0] : '', texts.at(-1));
+      ? objects.map((object, i) => object?.yaml.trimEnd() ?? exactTexts([values[i]])[0])
+      : values.map((bytes) => (bytes.length ? formatJson(toText(bytes) ?? '') : ''));
+    if (texts.includes(null)) return exactDiff();
+    if (visible(texts[0]) !== visible(texts[1])) return diffView(...texts);
+    const hidden = objects.some(Boolean) ? 'in their layout, or in fields that the YAML omits, such as managedFields' : 'in their layout, or in invisible characters';
+    const reveal = button('Show the stored bytes', () => reveal.replaceWith(exactDiff()));
+    return h('div', {}, note(`The values differ only ${hidden}.`), objects.some((object) => object?.is_secret) ? reveal : exactDiff());
   });
 }
 
-/** Returns the texts to compare values by: formatted JSON, text, or hex. */
-function comparable(...values) {
+function visible(text) {
+  return text.replace(/[^\P{C}\t\n]/gu, '');
+}
+
+/** Returns a text for each value, in which any difference between them can be seen: plain, escaped or hex. */
+function exactTexts(values) {
   const texts = values.map(toText);
-  if (texts.some((text) => text === null)) return values.map(hexDump);
-  const json = texts.map((text) => (/^\s*[[{]/.test(text) ? formatJson(text) : null));
-  return json.every((text) => text !== null) ? json : texts;
+  if (texts.includes(null)) return values.map(hexDump);
+  const isClear = texts.every(isReadable) && lineEndOf(texts.join(' ')) && new Set(texts.map(visible)).size === texts.length;
+  return isClear ? texts : values.map((bytes) => escape(bytes, true));
 }
 
 function kinds(bytes) {
   const text = toText(bytes);
-  const readable = text !== null && isReadable(text);
-  const json = readable && /^\s*[[{"]/.test(text) ? layOutJson(text) : null;
-  const best = json && /^\s*[[{]/.test(text) ? 'JSON' : readable ? 'Text' : 'Hex';
+  const json = text === null ? null : layOutJson(text);
+  const best = text === null || !isReadable(text) ? 'Hex' : json && /^\s*[[{]/.test(text) ? 'JSON' : 'Text';
   return { text, json, best };
 }
 
-function cut(bytes, most, all) {
-  return all ? bytes : bytes.subarray(0, most);
-}
-
 function asText(bytes, all) {
-  const part = cut(bytes, SHOWN_MAX, all);
+  const part = all ? bytes : bytes.subarray(0, SHOWN_MAX);
   const text = toText(bytes);
   if (text === null || !isReadable(text)) return [h('pre', {}, escape(part, true))];
   // The end may be in the middle of a character, which is then left out.
@@ -117,16 +132,16 @@ function asJson(json, all) {
   let length = 0;
   for (const [kind, token] of json) {
     length += token.length;
-    if (!all && length > SHOWN_MAX) break;
-    pre.append(
-      kind === 'space' || kind === 'mark' ? token : h('span', { class: `json-${kind}` }, token),
-    );
+    const excess = all ? 0 : Math.max(0, length - SHOWN_MAX);
+    const part = token.slice(0, token.length - excess);
+    pre.append(kind === 'space' || kind === 'mark' ? part : h('span', { class: `json-${kind}` }, part));
+    if (excess) break;
   }
   return [pre];
 }
 
 function asHex(bytes, all) {
-  return [h('pre', { class: 'hex' }, hexDump(cut(bytes, HEX_SHOWN_MAX, all)))];
+  return [h('pre', { class: 'hex' }, hexDump(all ? bytes : bytes.subarray(0, HEX_SHOWN_MAX)))];
 }
 
 /** Creates a viewer with a tab for each format of the value. */
@@ -207,6 +222,8 @@ function tabsView(bytes, object, label) {
 /** Returns the beginning of a value as one line, for lists. */
 export function preview(bytes, most = 120) {
   if (mayBeObject(bytes)) return `object, ${size(bytes.length)}`;
+  const text = toText(bytes);
+  if (text !== null && isReadable(text)) return `${text.slice(0, most).replace(/\r?\n/g, '\\n')}${text.length > most ? '…' : ''}`;
   const part = escape(bytes.subarray(0, most));
   return bytes.length > most ? `${part}…` : part;
 }

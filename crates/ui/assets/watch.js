@@ -1,8 +1,9 @@
-// Shows changes as they happen, for one key or all keys with a prefix.
+// Shows changes as they happen, for one key or all keys with a prefix. The list has each change once and in order, even
+// if the watch is interrupted or stopped. If changes were compacted in the meantime, it marks the gap.
 
 import * as api from './api.js';
 import { escape, fromBase64, leaseName, prefixRange, toBase64, unescape } from './bytes.js';
-import { button, count, field, h, problemBox } from './dom.js';
+import { button, count, field, h, pause, problemBox } from './dom.js';
 import { link } from './keys.js';
 import { checkAccess, firstPrefix, formRange, mayRead, readable } from './session.js';
 import { valueDiff, preview, valueView } from './value.js';
@@ -30,6 +31,9 @@ export function show(root, parameters, signal) {
 class WatchView {
   constructor(root, signal) {
     this.running = null;
+    /** The form's request as JSON, and the one that continues the list. */
+    this.asked = null;
+    this.create = null;
     this.held = false;
     this.waiting = [];
     this.seen = 0;
@@ -77,7 +81,8 @@ class WatchView {
   open(parameters) {
     const key = parameters.get('k');
     const given = key ?? parameters.get('p');
-    if (given === null) return;
+    if (given === null) return this.running && history.replaceState(null, '', this.url);
+    this.from.value = parameters.get('from') ?? '';
     this.name.value = given || escape(firstPrefix());
     this.exact.checked = key !== null;
     this.stop();
@@ -106,6 +111,7 @@ class WatchView {
   }
 
   clear() {
+    if (!this.running) this.asked = null;
     this.list.replaceChildren();
     this.waiting = [];
     this.seen = 0;
@@ -143,12 +149,21 @@ class WatchView {
       this.problem.show(error.message);
       return;
     }
+    if (JSON.stringify(create) !== this.asked) {
+      this.clear();
+      this.asked = JSON.stringify(create);
+      this.create = create;
+    }
+    const parameters = new URLSearchParams({ [this.exact.checked ? 'k' : 'p']: this.name.value });
+    if (create.start_revision) parameters.set('from', this.from.value.trim());
+    this.url = `#/watch?${parameters}`;
+    history.replaceState(null, '', this.url);
     const running = new AbortController();
     this.running = running;
     this.start.textContent = 'Stop';
     this.start.classList.remove('primary');
     this.pause.disabled = false;
-    this.run(create, running.signal).finally(() => {
+    this.run(this.create, running.signal).finally(() => {
       // Another watch may have begun since then.
       if (this.running !== running) return;
       this.running = null;
@@ -159,60 +174,52 @@ class WatchView {
     });
   }
 
-  /** Watches until `signal`. After a lost connection it continues from the same revision. */
+  /** Watches until `signal`. After an interruption it continues from `create.start_revision`, which `take` advances. */
   async run(create, signal) {
     let failures = 0;
+    const stopped = new Promise((resolve) => signal.addEventListener('abort', resolve));
     this.tell('Starting…');
     for (;;) {
       try {
         await checkAccess('read', { key: fromBase64(create.key), end: fromBase64(create.range_end) });
         for await (const answer of api.stream('watch', { create_request: create }, signal)) {
           failures = 0;
-          if (answer.canceled) throw this.cancelled(answer);
+          if (answer.canceled && !answer.compact_revision) throw new api.ApiError(400, null, answer.cancel_reason || 'The member closed the watch.');
           this.take(answer, create);
+          if (answer.canceled) break;
         }
-        throw new api.ApiError(0, 14, 'The member closed the watch.');
+        this.tell('The member closed the watch. Trying again…');
       } catch (error) {
         if (api.isAborted(error) || signal.aborted) return this.tell('Stopped.');
-        if (!(error instanceof api.ApiError) || !error.unreachable) {
+        if (!error.interrupted && !error.throttled) {
           this.problem.show(api.explain(error));
           return this.tell('Ended.');
         }
-        this.tell(`${error.message} Trying again…`);
+        this.tell(`Interrupted: ${api.explain(error)} Trying again…`);
       }
-      const pause = RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)];
-      await new Promise((resolve) => {
-        const timer = setTimeout(resolve, pause);
-        signal.addEventListener('abort', () => (clearTimeout(timer), resolve()), { once: true });
-      });
+      await Promise.race([pause(RETRY_MS[Math.min(failures++, RETRY_MS.length - 1)]), stopped]);
       if (signal.aborted) return this.tell('Stopped.');
     }
   }
 
-  cancelled(answer) {
-    const compacted = answer.compact_revision;
-    const reason = compacted
-      ? `History before revision ${compacted} was compacted.`
-      : answer.cancel_reason || 'The member closed the watch.';
-    return new api.ApiError(400, null, reason);
-  }
-
   take(answer, create) {
-    const revision = answer.header?.revision;
-    if (answer.created) this.tell(`Watching since revision ${create.start_revision ?? revision}`);
-    for (const event of answer.events ?? []) {
-      this.seen++;
-      const arrived = { ...event, at: new Date() };
-      if (this.held) this.keepWaiting(arrived);
-      else this.add(arrived);
+    const { header, events = [], compact_revision: compacted } = answer;
+    if (answer.created) {
+      this.since = create.start_revision ?? header.revision;
+      create.start_revision ??= String(BigInt(header.revision) + 1n);
     }
-    // If the connection ends here, the next watch starts after this revision.
-    const from = answer.created && create.start_revision ? create.start_revision : null;
-    if (revision && !from) create.start_revision = String(BigInt(revision) + 1n);
-    this.tell();
+    if (compacted) this.receive({ gap: `Gap: changes from revision ${create.start_revision} until ${compacted} may be missing, because that history was compacted.` });
+    for (const event of events) this.receive({ ...event, at: new Date() });
+    this.seen += events.length;
+    // While a watch catches up, the header is ahead of the events.
+    const next = compacted ? BigInt(compacted) : BigInt(events.at(-1)?.kv.mod_revision ?? header.revision) + 1n;
+    if (next > BigInt(create.start_revision) && (compacted || !answer.created)) create.start_revision = String(next);
+    const isAhead = BigInt(create.start_revision) > BigInt(header.revision ?? 0) + 1n && !compacted;
+    this.tell(`Watching since revision ${this.since}${isAhead ? `, but the member is only at revision ${header.revision}. If the cluster was restored, reload the page.` : ''}`);
   }
 
-  keepWaiting(event) {
+  receive(event) {
+    if (!this.held) return this.add(event);
     this.waiting.push(event);
     if (this.waiting.length > KEPT_MAX) {
       this.waiting.shift();
@@ -221,7 +228,7 @@ class WatchView {
   }
 
   add(event) {
-    this.list.prepend(eventRow(event));
+    this.list.prepend(event.gap ? h('li', { class: 'notice', role: 'alert' }, event.gap) : eventRow(event));
     while (this.list.childElementCount > KEPT_MAX) {
       this.list.lastChild.remove();
       this.left++;

@@ -3,16 +3,20 @@
 //!
 //! `KVD_UI_SCREENSHOTS=FOLDER` keeps screenshots: light and dark, wide and narrow.
 
+mod accidents;
 mod certificates;
 mod keyboard;
 mod modules;
+mod outcomes;
 mod pasting;
 mod ports;
 mod quotas;
 mod tenant;
 mod undo;
 mod users;
+mod values;
 mod views;
+mod watching;
 
 use std::path::Path;
 
@@ -20,9 +24,12 @@ use anyhow::{Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use kvd_tests::browser::Browser;
+use kvd_tests::cluster::Cluster;
 use kvd_tests::http;
 use serde_json::{Value, json};
 use tokio::sync::{Mutex, MutexGuard};
+
+use crate::kvctl_scripts::Shell;
 
 /// Allows one browser at a time, because several would only wait for each other.
 static TURN: Mutex<()> = Mutex::const_new(());
@@ -43,6 +50,49 @@ pub async fn turn_with(home: Option<&Path>) -> Result<Turn> {
     let guard = TURN.lock().await;
     let browser = Browser::start(home).await?;
     Ok(Turn { browser, _guard: guard })
+}
+
+/// Starts one member, runs `script` against it, and opens `view`.
+async fn open_after(script: &str, view: &str) -> Result<(Turn, Shell)> {
+    let turn = turn().await?;
+    let shell = Shell(Cluster::start(1, &["--bcrypt-cost=4"]).await?);
+    shell.run(script)?;
+    turn.browser.open(&format!("{}/ui/#/{view}", shell.0.members[0].client_url()))?;
+    Ok((turn, shell))
+}
+
+/// Waits for the field `name`, and replaces its text.
+async fn fill_in(browser: &Browser, name: &str, text: &str) -> Result<()> {
+    let field = format!("document.querySelector('[name={name}]')");
+    browser.until(&field).await?;
+    browser.run(&format!("{field}.value = {};", json!(text)))?;
+    Ok(())
+}
+
+/// Opens the editor of the key that is shown, replaces its value, and goes on to the review.
+async fn review(browser: &Browser, value: &str) -> Result<()> {
+    browser.click(".detail button", "Edit…")?;
+    fill_in(browser, "value", value).await?;
+    browser.click("dialog button", "Review…")
+}
+
+/// Returns true if the page has a text at this moment.
+fn shows(browser: &Browser, text: &str) -> Result<bool> {
+    Ok(browser.eval(&format!("document.body.innerText.includes({})", json!(text)))? == true)
+}
+
+/// Loses the answer to the page's next request that contains `word`.
+fn lose_answer(browser: &Browser, word: &str) -> Result<()> {
+    browser.run(&format!(
+        "const send = fetch;
+         window.fetch = async (url, init) => {{
+           const response = await send(url, init);
+           if (!`${{url}} ${{init?.body}}`.includes('{word}')) return response;
+           window.fetch = send;
+           throw new Error('cut');
+         }};"
+    ))?;
+    Ok(())
 }
 
 pub fn encode(bytes: impl AsRef<[u8]>) -> String {

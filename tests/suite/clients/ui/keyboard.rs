@@ -10,7 +10,7 @@ use super::{get, no_complaints, put, turn};
 const ACTIVE: &str = "(document.activeElement.name || document.activeElement.textContent.trim())";
 
 /// Presses Tab until the control with this name or text has the focus. The focus must be visible.
-fn tab_to(browser: &Browser, control: &str) -> Result<()> {
+pub(super) fn tab_to(browser: &Browser, control: &str) -> Result<()> {
     for _ in 0..40 {
         browser.press(&keys::TAB.to_string())?;
         if browser.eval(ACTIVE)? == json!(control) {
@@ -134,7 +134,7 @@ async fn somebody_else_is_faster(browser: &Browser, address: &str) -> Result<()>
     let kept = get(address, "/config/\0name")?;
     ensure!(kept == Some(("theirs".into(), "3".into())), "{kept:?}");
     // The user has seen the other value and may replace it.
-    browser.press(&format!("{}{}", keys::SHIFT, keys::TAB))?;
+    tab_to(browser, "Review against revision 4")?;
     browser.press(&keys::ENTER.to_string())?;
     browser
         .until("document.querySelector('dialog h2').textContent === 'Review the change'")

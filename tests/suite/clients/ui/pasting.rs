@@ -94,11 +94,11 @@ async fn an_undo_after_a_compaction_has_a_working_command_or_a_reason() -> Resul
     shell.run("for key in a b c; do kvctl put $key old; done")?;
     wait::until("a backup", DEADLINE, || async { shell.run("kvctl backup now") }).await?;
     delete_two_selected_keys(browser, &shell).await?;
-    shell.run("kvctl put c new; kvctl backup now")?;
-    copy(browser, "changes?p=c&since=5", "(1 changed)").await?;
-    browser.click("button", "Undo these changes…")?;
+    shell.run("kvctl del c; kvctl backup now")?;
+    copy(browser, "changes?p=c&since=5", "(1 removed)").await?;
+    browser.click("button", "Restore the deleted keys…")?;
     shell.run("kvctl compaction now")?;
-    browser.click("dialog button", "Undo")?;
+    browser.click("dialog button", "Restore")?;
     shell.expect(&finishing_command(browser).await?, 0, "reverted 1 key")?;
     browser.click("#toasts button", "Dismiss")?;
     browser.click("#toasts button", "Undo")?;

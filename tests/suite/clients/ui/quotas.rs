@@ -24,7 +24,7 @@ async fn a_quota_shows_its_usage_and_its_prefix_as_text() -> Result<()> {
     ])?;
     Kvctl::of(member).succeed("quota set shop/ --bytes=200MB")?;
     browser.open(&format!("{}/ui/#/cluster", member.client_url()))?;
-    for text in ["<b>/", "warn only", "6 B of 1.00 MiB", "1 of 1", "0 B of 200 MB"] {
+    for text in ["<b>/", "warn only", "6 B of 1.05 MB", "1 of 1", "0 B of 200 MB"] {
         browser.until_shown(text).await?;
     }
     look(browser, "quotas")?;

@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::users::sign_in;
-use super::{look, no_complaints, turn};
+use super::{look, lose_answer, no_complaints, open_after, shows, turn};
 use crate::kvctl_scripts::Shell;
 
 const FOLDER: &str = "it's $a/";
@@ -31,16 +31,6 @@ window.fetch = async (url, init) => {
   const response = await send(url, init);
   if (isWrite && (await response.clone().json()).succeeded) writes++;
   return response;
-};";
-
-/// Loses the answer to the page's next write.
-const LOSE_ANSWER: &str = "
-const send = fetch;
-window.fetch = async (url, init) => {
-  const response = await send(url, init);
-  if (!String(init.body).includes('request_put')) return response;
-  window.fetch = send;
-  throw new Error('cut');
 };";
 
 /// Another client, and the keys that the store must have after the undo.
@@ -115,12 +105,12 @@ async fn undos_beside_another_writer_match_a_model() -> Result<()> {
     let revision = model.write_at_random().await?;
     model.client.delete(FOLDER, DeleteOptions::new().prefix()).await?;
     browser.eval(&format!("location.hash = \"#/changes?p={FOLDER}&since={revision}\""))?;
-    browser.click("button", "Undo these changes…")?;
+    browser.click("button", "Restore the deleted keys…")?;
     model.write(70..71, 0).await?;
-    browser.click("dialog button", "Undo")?;
-    browser.until_shown("070 was changed in the meantime").await?;
-    browser.until_shown(&format!("stopped with {} of", model.missing_keys().await? + 1)).await?;
-    finish_in_a_shell(browser, &mut model).await?;
+    browser.click("dialog button", "Restore")?;
+    browser.until_shown("Skipped 1 key that existed again: it's $a/070").await?;
+    assert_eq!(model.missing_keys().await?, 0);
+    browser.click("button", "Dismiss")?;
 
     a_single_key(browser, &model.client).await?;
     no_complaints(browser)
@@ -128,26 +118,54 @@ async fn undos_beside_another_writer_match_a_model() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium, chromedriver"]
-async fn an_undo_of_a_move_that_stops_has_lost_no_value() -> Result<()> {
-    let turn = turn().await?;
+async fn the_view_changes_only_restores_and_prints_a_command_for_the_rest() -> Result<()> {
+    let (turn, shell) = open_after(
+        "kvctl put old/a a; kvctl put old/b b; kvctl put old/lock 1 --ttl=1h; kvctl put size 1
+         kvctl mv old/a new/; kvctl del old/ --prefix; kvctl put size 2",
+        "changes?since=5",
+    )
+    .await?;
     let browser = &turn.browser;
-    let shell = Shell(Cluster::start(1, &["--max-txn-ops=3"]).await?);
-    shell.run(
-        "for key in a b c d; do kvctl put old/$key $key; done
-         for key in a b c d; do kvctl mv old/$key new/; done",
-    )?;
-    browser.open(&format!("{}/ui/#/changes?since=5", shell.0.members[0].client_url()))?;
-    browser.click("button", "Undo these changes…")?;
-    browser.run(GATE)?;
-    browser.click("dialog button", "Undo")?;
-    browser.until("window.release !== null").await?;
-    browser.eval("release(false)")?;
-    let command = finishing_command(browser).await?;
-    assert_eq!(shell.run("kvctl get --prefix '' --print-value-only | sort -u")?, "a\nb\nc\nd\n");
-    shell.run(&command)?;
-    assert_eq!(shell.run("kvctl get --prefix new/")?, "");
-    browser.click("button", "Dismiss")?;
-    Ok(())
+    browser.until_shown("1 added, 3 removed, 1 changed").await?;
+    ensure!(!shows(browser, "Undo these changes")?);
+    browser.click("button", "Restore the deleted keys…")?;
+    browser.click("dialog button", "Restore")?;
+    browser.until_shown("2 keys restored. Skipped 1 key with a lease.").await?;
+    let all = "kvctl get --prefix '' | xargs";
+    assert_eq!(shell.run(all)?, "new/a a old/a a old/b b size 2\n");
+    browser.until_shown("1 added, 1 removed, 1 changed").await?;
+    let command = browser.eval("document.querySelector('main pre').innerText.trim()")?;
+    shell.run(&format!("{} --yes", command.as_str().context("a command")?))?;
+    assert_eq!(shell.run(all)?, "old/a a old/b b size 1\n");
+    no_complaints(browser)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn an_undo_and_its_link_survive_a_reload_and_restore_only_that_revision() -> Result<()> {
+    let script = "for key in a b c; do kvctl put app/$key old; done; kvctl del app/c";
+    let (turn, shell) = open_after(script, "keys?p=app/").await?;
+    let browser = &turn.browser;
+    browser.click("button", "Delete this folder…")?;
+    browser.click("dialog button", "Delete 2 keys")?;
+    browser.until_shown("2 keys deleted.").await?;
+    shell.run("kvctl put app/b later; kvctl put app/d later; kvctl del app/d")?;
+    browser.reload()?;
+    browser.click("#toasts a", "Show revision 6")?;
+    browser.until_shown("0 added, 2 removed, 0 changed").await?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until_shown("1 key restored. Skipped 1 key that existed again").await?;
+    let all = "kvctl get --prefix '' | xargs";
+    assert_eq!(shell.run(all)?, "app/a old app/b later\n");
+
+    shell.run("kvctl del app/a")?;
+    browser.reload()?;
+    browser.click("button", "Restore the deleted keys…")?;
+    ensure!(browser.eval("document.querySelector('#toasts').innerText")? == "");
+    browser.click("dialog button", "Restore")?;
+    browser.until_shown("1 key restored.").await?;
+    assert_eq!(shell.run(all)?, "app/a old app/b later\n");
+    no_complaints(browser)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,20 +181,20 @@ async fn a_tenant_without_a_prefix_can_finish_an_undo() -> Result<()> {
     )?;
     browser.open(&format!("{}/ui/#/changes?since=6", shell.0.members[0].client_url()))?;
     sign_in(browser, "team", "pw").await?;
-    browser.click("button", "Undo these changes…")?;
-    browser.run(LOSE_ANSWER)?;
-    browser.click("dialog button", "Undo")?;
-    shell.expect(
-        &format!("{} --password=pw", finishing_command(browser).await?),
-        0,
-        "reverted 1 key",
-    )?;
-    browser.click("button", "Dismiss")?;
+    browser.click("button", "Restore the deleted keys…")?;
+    lose_answer(browser, "request_put")?;
+    browser.click("dialog button", "Restore")?;
+    browser.until_shown("The undo stopped with up to 4 of 4 keys left").await?;
+    browser.click("#toasts button", "Dismiss")?;
+    browser.until_shown("1 removed").await?;
+    let command = browser.eval("document.querySelector('main pre').innerText.trim()")?;
+    let command = command.as_str().context("a command")?;
+    shell.expect(&format!("{command} --yes --password=pw"), 0, "reverted 1 key")?;
 
     browser.eval("location.hash = '#/keys?k=one'")?;
     browser.click(".detail button", "Delete…")?;
     browser.click("dialog button", "Delete")?;
-    browser.run(LOSE_ANSWER)?;
+    lose_answer(browser, "request_put")?;
     browser.click("#toasts button", "Undo")?;
     let command = finishing_command(browser).await?;
     browser.click("#toasts button", "Continue")?;
@@ -204,7 +222,7 @@ async fn a_page_below_a_path_does_not_name_the_root_of_its_proxy() -> Result<()>
     // The page keeps sending its calls to the address from which it was loaded.
     browser.run("history.replaceState(null, '', '/test/ui/' + location.hash);")?;
     browser.click("dialog button", "Delete")?;
-    browser.run(LOSE_ANSWER)?;
+    lose_answer(browser, "request_put")?;
     browser.click("#toasts button", "Undo")?;
     browser.until_shown("replace CLIENT_URLS").await?;
     let command = finishing_command(browser).await?;

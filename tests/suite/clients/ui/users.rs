@@ -164,6 +164,7 @@ async fn users_and_roles(browser: &Browser) -> Result<()> {
     browser.press(&format!("bob{}bobpw{}", keys::TAB, keys::ENTER))?;
     browser.until(&format!("!document.querySelector('dialog') && {}", shows("bob"))).await?;
     browser.eval("(() => { const s = document.querySelector('[aria-label=\"Grant bob a role\"]'); s.value = 'jobs'; s.dispatchEvent(new Event('change')); return true; })()")?;
+    browser.click("main button", "Grant")?;
     browser
         .until("document.querySelector('[aria-label=\"Revoke the role jobs from bob\"]')")
         .await?;

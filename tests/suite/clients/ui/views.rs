@@ -89,8 +89,7 @@ async fn the_findings_of_doctor(browser: &Browser, member: &Member) -> Result<()
         let (_, text) = run(member, "doctor -w json")?;
         let findings = text.lines().flat_map(serde_json::from_str::<serde_json::Value>);
         let headlines = findings.filter_map(|finding| {
-            let cause = finding["problem"].as_str()?.split("; ").next()?;
-            Some(cause.split(": ").next()?.to_owned())
+            Some(finding["problem"].as_str()?.split("; ").next()?.to_owned())
         });
         let problems = Vec::from_iter(headlines);
         let script = "[...document.querySelectorAll('.problems strong')].map(it => it.textContent)";
@@ -219,7 +218,7 @@ async fn a_key(browser: &Browser) -> Result<()> {
     browser.until_shown("There is no such key.").await
 }
 
-/// Compares a folder with an earlier revision, and undoes the changes.
+/// Compares a folder with an earlier revision, and restores the deleted keys.
 async fn changes(browser: &Browser, address: &str) -> Result<()> {
     for (key, value) in [("/undo/a", "old"), ("/undo/b", "old")] {
         put(address, key, value)?;
@@ -244,16 +243,15 @@ async fn changes(browser: &Browser, address: &str) -> Result<()> {
         .until("document.querySelector('.events .diff .new')?.textContent.includes('new')")
         .await?;
     look(browser, "changes")?;
-    browser.click("button", "Undo these changes…")?;
-    browser.until_shown("Skip (attached to a lease) 1 key:").await?;
-    browser.click("dialog button", "Undo")?;
-    browser.until_shown("3 keys reverted to revision").await?;
-    // It compares again, and everything but the lock is as it was.
-    browser.until_shown("0 added, 1 removed, 0 changed from revision").await?;
+    browser.click("button", "Restore the deleted keys…")?;
+    browser.until_shown("This skips 1 key that had a lease.").await?;
+    browser.click("dialog button", "Restore")?;
+    browser.until_shown("1 key restored.").await?;
+    browser.until_shown("1 added, 1 removed, 1 changed from revision").await?;
     for (key, value) in [
-        ("/undo/a", Some("old")),
+        ("/undo/a", Some("new")),
         ("/undo/b", Some("old")),
-        ("/undo/d", None),
+        ("/undo/d", Some("new")),
         ("/undo/lock", None),
     ] {
         let stored = get(address, key)?.map(|(stored, _)| stored);
