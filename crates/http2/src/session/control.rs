@@ -86,7 +86,9 @@ impl<H: Handler> Session<H> {
             self.reset_and_close(slot, Reason::Protocol);
         } else if let Some((stream, _)) = self.streams.get(slot) {
             match self.flow.grow_stream_send_window(&mut stream.windows, increment) {
-                Ok(()) => self.streams.queue_for_poll(slot),
+                Ok(()) if stream.has_unsent_data() => self.streams.queue_for_poll(slot),
+                // gRPC's C core sends an update before each request. A poll would take a get out of its queue.
+                Ok(()) => {}
                 Err(reason) => self.reset_and_close(slot, reason),
             }
         }

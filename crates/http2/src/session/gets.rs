@@ -12,6 +12,9 @@
 //! The second condition spares a burst, or a pool of callers, that needs nearly all of its deadline, even
 //! beside a health check with a shorter timeout, or a caller that gives up early. It also ends the refusals
 //! soon after the last timeout, although refused callers may retry at once.
+//!
+//! On a slow link, the same overload builds up in the [lanes](crate::lanes). There, a get that meets both
+//! conditions before its response is under way goes to the back of its lane.
 
 use std::time::Duration;
 
@@ -19,6 +22,7 @@ use tokio::time::Instant;
 
 use super::Session;
 use crate::handler::Handler;
+use crate::lanes::TURN_BYTES;
 use crate::stream::GetTimes;
 use crate::streams::Choice;
 
@@ -86,6 +90,16 @@ impl<H: Handler> Session<H> {
         if times.expires_within(missed.waited) && !is_hidden {
             self.missed_deadline = Some(missed);
         }
+    }
+
+    /// Postpones the stream in `slot`, whose turn to send has come, if it is a get for which the two conditions
+    /// hold. Returns true if it did.
+    pub(super) fn try_postpone_stale_get(&mut self, slot: u32) -> bool {
+        let Some(missed) = self.missed_deadline else { return false };
+        let Some((stream, _)) = self.streams.get(slot) else { return false };
+        stream.sent_bytes < TURN_BYTES
+            && matches!(missed.judge(stream.get_times, Instant::now()), Choice::Take)
+            && self.lanes.try_postpone(&mut stream.place, slot)
     }
 
     /// Refuses the oldest gets for which the two conditions hold.

@@ -1,13 +1,15 @@
 //! Connections with many unary calls: shared routes, turns, the order of polls, and refused gets.
 
+use std::convert::Infallible;
 use std::future::{Future, Ready, poll_fn, ready};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Request, Response};
+use http_body::Frame;
 use kvd_http2::{Body, Connection, FastPathResponse, Handler, Options};
 use parking_lot::Mutex;
 use tokio::io::{DuplexStream, duplex};
@@ -26,6 +28,10 @@ const PUT: &[u8] = b"\x83\x86\x04\x04/put";
 /// The request for a response of [`DOWNLOAD_BYTES`].
 const DOWNLOAD_MESSAGE: &[u8] = b"download";
 const DOWNLOAD_BYTES: usize = 4 << 20;
+/// The request for a response of [`PAGE_CHUNKS`] chunks of [`CHUNK_BYTES`] each.
+const PAGE_MESSAGE: &[u8] = b"page";
+const PAGE_CHUNKS: usize = 3;
+const CHUNK_BYTES: usize = 64 << 10;
 
 #[derive(Clone)]
 struct Route {
@@ -44,6 +50,24 @@ struct Record {
     open_max: usize,
     refused: usize,
     unstarted: usize,
+    /// Set by the test: the member has no memory for buffers.
+    is_full: bool,
+    shed: usize,
+}
+
+/// A response body whose chunks are all ready.
+struct Chunks(Vec<Bytes>);
+
+impl http_body::Body for Chunks {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.0.pop().map(|chunk| Ok(Frame::data(chunk))))
+    }
 }
 
 struct Recorder(Arc<Mutex<Record>>);
@@ -56,9 +80,9 @@ impl Recorder {
 
 impl Handler for Recorder {
     type Route = Route;
-    type FastPathFuture = Pin<Box<dyn Future<Output = FastPathResponse<Body>>>>;
-    type CallFuture = Ready<Response<Body>>;
-    type Body = Body;
+    type FastPathFuture = Pin<Box<dyn Future<Output = FastPathResponse<Chunks>>>>;
+    type CallFuture = Ready<Response<Chunks>>;
+    type Body = Chunks;
 
     fn route(&self, head: &Request<()>) -> Option<Route> {
         self.0.lock().routes += 1;
@@ -93,6 +117,10 @@ impl Handler for Recorder {
                 return Poll::Pending;
             }
             record.lock().finished += 1;
+            if message == PAGE_MESSAGE {
+                let page = Chunks(vec![vec![0; CHUNK_BYTES].into(); PAGE_CHUNKS]);
+                return Poll::Ready(FastPathResponse::Response(Response::new(page)));
+            }
             Poll::Ready(FastPathResponse::Message(message.clone()))
         }))
     }
@@ -100,7 +128,15 @@ impl Handler for Recorder {
     fn call(&self, request: Request<Body>) -> Self::CallFuture {
         let timeout = request.headers().get("grpc-timeout").and_then(Recorder::parse_timeout);
         self.0.lock().begun.push((Recorder::route_of(&request), timeout));
-        ready(Response::new(request.into_body()))
+        ready(Response::new(Chunks(Vec::new())))
+    }
+
+    fn may_buffer(&mut self, _: bool, _: usize) -> bool {
+        !self.0.lock().is_full
+    }
+
+    fn record_shed_stream(&self) {
+        self.0.lock().shed += 1;
     }
 
     fn refuse_gets(&self, _: &Route, count: usize) -> HeaderMap {
@@ -148,9 +184,27 @@ impl Stepped {
 
     /// Starts a download that only the connection's window limits.
     async fn start_download(&mut self) -> u32 {
+        self.open_stream_windows().await;
+        self.send(1, PUT, DOWNLOAD_MESSAGE).await
+    }
+
+    async fn open_stream_windows(&mut self) {
         let initial_window_of_16_mib = [0, 4, 1, 0, 0, 0];
         self.client.send(&frame(SETTINGS, 0, 0, &initial_window_of_16_mib)).await;
-        self.send(1, PUT, DOWNLOAD_MESSAGE).await
+    }
+
+    /// Lets the server send `bytes` in small steps, as on a slow link.
+    async fn trickle(&mut self, bytes: usize) {
+        for _ in 0..bytes.div_ceil(16_000) {
+            self.grow_window(16_000).await;
+            self.take_turn().await;
+        }
+    }
+
+    /// Returns how many bytes of data precede the end of the response on `stream`.
+    async fn bytes_before_end_of(&mut self, stream: u32) -> usize {
+        let frames = self.client.until(|frame| frame.ends(stream)).await;
+        frames.iter().filter(|frame| frame.kind == DATA).map(|frame| frame.payload.len()).sum()
     }
 
     async fn grow_window(&mut self, bytes: u32) {
@@ -284,12 +338,108 @@ async fn a_download_does_not_keep_the_window_to_itself() {
     connection.finish().await;
     let put = connection.send(1, PUT, b"key").await;
     connection.finish().await;
-    for _ in 0..DOWNLOAD_BYTES / 16_000 {
-        connection.grow_window(16_000).await;
-        connection.take_turn().await;
-    }
+    connection.trickle(DOWNLOAD_BYTES).await;
     let bytes = connection.bytes_downloaded_before(download, put).await;
     assert!(bytes < DOWNLOAD_BYTES / 8, "{bytes}");
+}
+
+#[tokio::test]
+async fn a_put_waits_for_one_turn_however_many_pages_are_open() {
+    let mut connection = Stepped::connect().await;
+    connection.open_stream_windows().await;
+    connection.send(20, PUT, PAGE_MESSAGE).await;
+    let put = connection.send(1, PUT, b"key").await;
+    connection.finish().await;
+    connection.trickle(20 * PAGE_CHUNKS * CHUNK_BYTES).await;
+    // The first page takes the initial window before the put begins.
+    let bytes = connection.bytes_before_end_of(put).await;
+    assert!(bytes < 2 * CHUNK_BYTES, "{bytes}");
+}
+
+#[tokio::test]
+async fn pages_finish_one_after_the_other() {
+    const PAGE_BYTES: usize = PAGE_CHUNKS * CHUNK_BYTES;
+    let mut connection = Stepped::connect().await;
+    connection.open_stream_windows().await;
+    let third = connection.send(3, PUT, PAGE_MESSAGE).await;
+    connection.send(17, PUT, PAGE_MESSAGE).await;
+    connection.finish().await;
+    connection.trickle(20 * PAGE_BYTES).await;
+    assert_eq!(connection.bytes_before_end_of(third).await, 3 * PAGE_BYTES);
+}
+
+#[tokio::test(start_paused = true)]
+async fn on_a_slow_link_a_fresh_get_overtakes_stale_ones_only_after_a_timeout() {
+    for has_timed_out in [false, true] {
+        let mut connection = Stepped::connect().await;
+        connection.open_stream_windows().await;
+        connection.send(1, FIRST_GET, PAGE_MESSAGE).await;
+        let last_stale = connection.send(9, NEXT_GET, PAGE_MESSAGE).await;
+        connection.finish().await;
+        tokio::time::advance(Duration::from_millis(3900)).await;
+        let fresh = connection.send(1, NEXT_GET, PAGE_MESSAGE).await;
+        if has_timed_out {
+            connection.cancel(last_stale).await;
+        }
+        connection.finish().await;
+        connection.trickle(11 * PAGE_CHUNKS * CHUNK_BYTES).await;
+        let pages = connection.bytes_before_end_of(fresh).await / (PAGE_CHUNKS * CHUNK_BYTES);
+        assert_eq!(pages, if has_timed_out { 2 } else { 11 });
+        if has_timed_out {
+            connection.bytes_before_end_of(last_stale - 2).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_full_member_sheds_only_the_streams_that_wait_for_a_window() {
+    for is_window_open in [true, false] {
+        let mut connection = Stepped::connect().await;
+        connection.record.lock().is_full = true;
+        connection.open_stream_windows().await;
+        if is_window_open {
+            connection.grow_window(16 << 20).await;
+        }
+        let last = connection.send(10, PUT, PAGE_MESSAGE).await;
+        connection.finish().await;
+        connection.trickle(10 * PAGE_CHUNKS * CHUNK_BYTES).await;
+        assert_eq!(connection.record.lock().shed == 0, is_window_open);
+        if is_window_open {
+            connection.bytes_before_end_of(last).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_idle_connection_keeps_no_heads() {
+    let mut connection = Stepped::connect().await;
+    for seconds in 1..4 {
+        // The timeout changes the HPACK table, so the block cannot be cached either.
+        let block = [PUT, b"\x40\x0cgrpc-timeout\x01", &[b'0' + seconds]].concat();
+        connection.send(1, &block, b"key").await;
+        connection.finish().await;
+    }
+    assert_eq!(connection.record.lock().routes, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_window_update_does_not_exempt_a_get_from_refusal() {
+    let mut connection = Stepped::connect().await;
+    connection.send(1, FIRST_GET, b"").await;
+    for _ in 0..BURST / 2 {
+        // These are the frames of gRPC's C core.
+        let stream = connection.next_stream;
+        connection.next_stream += 2;
+        let headers = frame(HEADERS, END_HEADERS, stream, NEXT_GET);
+        let update = frame(WINDOW_UPDATE, 0, stream, &5_u32.to_be_bytes());
+        let data = frame(DATA, END_STREAM, stream, b"");
+        connection.client.send(&[headers, update, data].concat()).await;
+    }
+    connection.take_turn().await;
+    tokio::time::advance(Duration::from_millis(3900)).await;
+    connection.cancel(connection.next_stream - 2).await;
+    connection.finish().await;
+    assert!(connection.record.lock().refused > 0);
 }
 
 #[tokio::test]

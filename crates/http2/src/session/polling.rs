@@ -1,0 +1,125 @@
+//! Polls the streams in each round: first those that are ready, then those that wait in the
+//! [lanes](crate::lanes).
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::task::Waker;
+
+use super::Session;
+use crate::error::{Error, Reason};
+use crate::handler::Handler;
+use crate::lanes::TURN_BYTES;
+use crate::stream::StreamPollOutcome;
+
+/// Number of stream polls before the connection yields to the thread's other connections.
+const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
+
+/// Whether a poll has left the connection's buffers within the memory budget.
+#[derive(PartialEq, Eq)]
+enum Buffers {
+    Fit,
+    Exceeded,
+}
+
+impl<H: Handler> Session<H> {
+    /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
+    pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
+        let may_send = !self.lanes.is_empty() && self.flow.is_send_window_open();
+        self.streams.queued() == 0 && !may_send && self.wake_queue.try_register_idle_waker(task)
+    }
+
+    /// Returns true if more streams are ready than one round polls.
+    pub(crate) fn has_backlog(&self) -> bool {
+        self.streams.queued() > STREAM_POLLS_PER_ROUND_MAX
+    }
+
+    /// Polls the streams that can make progress.
+    ///
+    /// Fails if the client's new initial window size makes a stream's send window too large.
+    pub(crate) fn poll_streams(&mut self) -> Result<(), Error> {
+        if std::mem::take(&mut self.has_new_initial_window) {
+            self.apply_initial_send_window()?;
+        }
+        self.streams.queue_woken_streams();
+        if let Some(increment) = self.flow.take_connection_window_update() {
+            self.writer.write_window_update(0, increment);
+        }
+        self.update_upload_throttling();
+        self.refuse_stale_gets();
+        self.poll_ready_streams();
+        self.send_from_lanes();
+        if self.streams.queued() == 0 {
+            self.head_decoder.forget_routed_heads();
+        }
+        Ok(())
+    }
+
+    fn poll_ready_streams(&mut self) {
+        for _ in 0..STREAM_POLLS_PER_ROUND_MAX {
+            if self.writer.output.is_full() {
+                break;
+            }
+            let Some(slot) = self.streams.pop_queued_slot() else {
+                break;
+            };
+            let bytes_max = if self.lanes.is_empty() { usize::MAX } else { 0 };
+            // Above the budget, a round adds only one chunk, so the buffers grow no faster than they drain.
+            if self.poll_stream(slot, bytes_max) == Buffers::Exceeded
+                || self.time_slice.should_yield_after_poll()
+            {
+                break;
+            }
+        }
+    }
+
+    fn send_from_lanes(&mut self) {
+        while !self.lanes.is_empty()
+            && !self.writer.output.is_full()
+            && self.flow.is_send_window_open()
+            && let Some(slot) = self.lanes.next_slot()
+        {
+            if self.try_postpone_stale_get(slot) {
+                continue;
+            }
+            let unsent_bytes_before = self.writer.output.unsent_bytes();
+            self.poll_stream(slot, TURN_BYTES);
+            self.lanes.record_sent(self.writer.output.unsent_bytes() - unsent_bytes_before);
+        }
+    }
+
+    /// Polls one stream, which may send up to `bytes_max` bytes of data.
+    fn poll_stream(&mut self, slot: u32, bytes_max: usize) -> Buffers {
+        let Some((stream, waker)) = self.streams.get(slot) else {
+            debug_assert!(false, "a closed stream is queued");
+            return Buffers::Fit;
+        };
+        let drive = || {
+            stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, bytes_max, waker)
+        };
+        // A panic in one handler must not end the other streams. The panic hook logs it.
+        let outcome = catch_unwind(AssertUnwindSafe(drive)).unwrap_or(StreamPollOutcome::Failed);
+        if !matches!(outcome, StreamPollOutcome::Waiting { is_new_chunk: false, .. }) {
+            self.lanes.leave(&mut stream.place);
+        }
+        if let StreamPollOutcome::Waiting { bytes, .. } = outcome {
+            self.lanes.join(&mut stream.place, slot, bytes);
+        }
+        let is_request_complete = stream.is_request_complete();
+        let is_counted = stream.counted_bytes > 0 || stream.has_unsent_data();
+        let fits = !is_counted || self.recount_and_check_budget(slot);
+        match outcome {
+            StreamPollOutcome::Pending | StreamPollOutcome::Waiting { .. } if fits => {}
+            // A stream that waits only for the socket is spared, because its client may well be fast.
+            StreamPollOutcome::Waiting { .. } if self.flow.is_send_window_open() => {
+                return Buffers::Exceeded;
+            }
+            StreamPollOutcome::Pending | StreamPollOutcome::Waiting { .. } => {
+                self.shed_stream(slot)
+            }
+            StreamPollOutcome::Done if is_request_complete => self.close_stream(slot),
+            // The response is complete, so tell the client to stop sending the request.
+            StreamPollOutcome::Done => self.reset_and_close(slot, Reason::NoError),
+            StreamPollOutcome::Failed => self.reset_and_close(slot, Reason::Internal),
+        }
+        Buffers::Fit
+    }
+}
