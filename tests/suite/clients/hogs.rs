@@ -291,6 +291,36 @@ async fn partial_v2_forms_take_little_more_than_their_size() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_announced_v2_form_takes_no_address_space() -> Result<()> {
+    const FORMS: u64 = 300;
+    const ANNOUNCED_BYTES: usize = 10_000_000;
+    let cluster = Cluster::start(1, &["--enable-v2"]).await?;
+    let member = &cluster.members[0];
+    let status = format!("/proc/{}/status", member.pid().context("the member runs")?);
+    let address_space = || {
+        let status = std::fs::read_to_string(&status)?;
+        let size = status.split_whitespace().skip_while(|word| *word != "VmSize:").nth(1);
+        anyhow::Ok(size.context("the member has exited")?.parse::<u64>()? * 1024)
+    };
+    let bytes_before = address_space()?;
+    let head = format!(
+        "PUT /v2/keys/a HTTP/1.1\r\nHost: localhost\r\nContent-Type: {FORM}\r\n\
+        Content-Length: {ANNOUNCED_BYTES}\r\nExpect: 100-continue\r\n\r\n"
+    );
+    let mut sockets = Vec::new();
+    for _ in 0..FORMS {
+        let mut socket = TcpStream::connect(member.client_address()).await?;
+        socket.write_all(head.as_bytes()).await?;
+        // The member answers with 100 Continue once it reads the body.
+        socket.read_u8().await?;
+        sockets.push(socket);
+    }
+    let growth = address_space()?.saturating_sub(bytes_before);
+    ensure!(growth < FORMS * ANNOUNCED_BYTES as u64 / 2, "{growth} bytes");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_unread_json_watch_gives_its_memory_back() -> Result<()> {
     let cluster = Cluster::start(1, &["--memory-limit=1000000"]).await?;
     let member = &cluster.members[0];
