@@ -16,6 +16,7 @@ mod lock;
 mod meters;
 pub(crate) mod restore;
 mod run;
+pub(crate) mod top;
 pub(crate) mod usage;
 mod walk;
 

@@ -76,6 +76,7 @@ mod write;
 pub use backend::schema::Table;
 pub use error::{Error, Result};
 pub use index::RevisionFilter;
+pub use index::top::{SortField, Top};
 pub use index::usage::Usage;
 pub use integrity::hash_kv::HashKv;
 pub use integrity::inspect::{Inspection, Recheck, inspect};

@@ -108,9 +108,9 @@ pub(crate) fn measure(
     options: &RangeOptions,
 ) -> Result<RangeSize> {
     let range = range.filtered(&options.filter);
-    let limits = RangeOptions { count_max: options.limit, ..*options }.limits();
+    let options = RangeOptions { count_max: options.limit, ..*options };
     let (size, _) =
-        view.visit(index, range, limits, |size: &mut RangeSize, key, key_state, _| {
+        view.visit_top(index, range, &options, |size: &mut RangeSize, key, key_state, _| {
             size.add(key, key_state.length)
         })?;
     Ok(size)
@@ -156,10 +156,10 @@ pub(crate) fn list(
 ) -> Result<Listing> {
     let index = &parts.index;
     let records = &parts.records;
-    let limits = RangeOptions { limit, ..RangeOptions::default() }.limits();
+    let options = RangeOptions { limit, ..RangeOptions::default() };
     let mut long = None;
     let whole = read::retry_if_compacted(|| {
-        let (pairs, visited) = read::revisions(index, view, range, limits)?;
+        let (pairs, visited) = read::revisions(index, view, range, &options)?;
         if pairs.bytes() <= whole_bytes as u64 {
             return read::fetch(pairs, visited, records);
         }

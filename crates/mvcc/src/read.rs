@@ -11,6 +11,7 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 
 use crate::error::{Error, Result};
 use crate::index::key_index::KeyState;
+use crate::index::top::{Selection, Top};
 use crate::index::{HistoryPoint, Index, KeyRange, RevisionFilter, VisitLimits, Visited};
 use crate::revision::Revision;
 use crate::storage::records::Records;
@@ -44,6 +45,8 @@ pub struct RangeOptions {
     /// Selects the key-value pairs to return. The others still count towards `limit` and
     /// [`RangeResult::count`]. It is ignored when a write transaction reads its own changes.
     pub filter: RevisionFilter,
+    /// Returns only these of the pairs that pass the filter, still in key order.
+    pub top: Option<Top>,
 }
 
 impl RangeOptions {
@@ -131,6 +134,33 @@ impl View {
         })?;
         Ok((state, visited))
     }
+
+    /// Like [`visit`](View::visit), within the limits of `options`. `each` sees only the keys that
+    /// `options.top` selects.
+    pub(crate) fn visit_top<T: Default>(
+        self,
+        index: &Index,
+        range: KeyRange<'_>,
+        options: &RangeOptions,
+        each: impl Fn(&mut T, &[u8], KeyState, Option<i64>),
+    ) -> Result<(T, Visited)> {
+        let limits = options.limits();
+        let Some(top) = options.top else {
+            return self.visit(index, range, limits, each);
+        };
+        let (selection, visited) =
+            self.visit(index, range, limits, |selection: &mut Selection, key, state, lease| {
+                // A pending view does not apply the filter itself.
+                if options.filter.passes(state.created, state.modified.main) {
+                    selection.offer(top, key, state, lease);
+                }
+            })?;
+        let mut accumulator = T::default();
+        for entry in selection.into_entries() {
+            each(&mut accumulator, &entry.key, entry.state, entry.lease);
+        }
+        Ok((accumulator, visited))
+    }
 }
 
 /// Serves a range request: looks up the keys' revisions in `index`, and reads their values from `records`.
@@ -144,10 +174,9 @@ pub(crate) fn range(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<RangeResult> {
-    let mut limits = options.limits();
     let range = range.filtered(&options.filter);
     if options.count_only {
-        limits.visited = Some(0);
+        let limits = VisitLimits { visited: Some(0), ..options.limits() };
         let ((), visited) = view.visit(index, range, limits, |(), _, _, _| {})?;
         return Ok(RangeResult {
             kvs: Vec::new(),
@@ -157,9 +186,9 @@ pub(crate) fn range(
     }
     retry_if_compacted(|| {
         if options.keys_only {
-            keys_only(index, view, range, limits, records)
+            keys_only(index, view, range, options, records)
         } else {
-            pairs(index, view, range, limits, options.bytes_max, records)
+            pairs(index, view, range, options, records)
         }
     })
 }
@@ -200,9 +229,9 @@ pub(crate) fn revisions(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    limits: VisitLimits,
+    options: &RangeOptions,
 ) -> Result<(Pairs, Visited)> {
-    view.visit(index, range, limits, |pairs: &mut Pairs, _, key_state, _| {
+    view.visit_top(index, range, options, |pairs: &mut Pairs, _, key_state, _| {
         pairs.revisions.push(key_state.modified);
         pairs.lengths.push(key_state.length);
     })
@@ -212,12 +241,11 @@ fn pairs(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    limits: VisitLimits,
-    bytes_max: usize,
+    options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let (pairs, visited) = revisions(index, view, range, limits)?;
-    if bytes_max > 0 && pairs.bytes() > bytes_max as u64 {
+    let (pairs, visited) = revisions(index, view, range, options)?;
+    if options.bytes_max > 0 && pairs.bytes() > options.bytes_max as u64 {
         return Err(Error::TooLong);
     }
     fetch(pairs, visited, records)
@@ -240,13 +268,13 @@ fn keys_only(
     index: &Index,
     view: View,
     range: KeyRange<'_>,
-    limits: VisitLimits,
+    options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let ((buffer, ends), Visited { count, current }) = view.visit(
+    let ((buffer, ends), Visited { count, current }) = view.visit_top(
         index,
         range,
-        limits,
+        options,
         |(buffer, ends): &mut (BytesMut, Vec<_>), key, key_state, lease| {
             encode_key(key, key_state, buffer);
             encode_lease(lease.unwrap_or_default(), buffer);

@@ -352,6 +352,12 @@ impl Store {
         self.parts().records.is_behind()
     }
 
+    /// Returns true while so many reads miss the page cache that every read of a stored value is treated as a
+    /// wait for the disk.
+    pub fn is_cold(&self) -> bool {
+        self.parts().records.is_cold()
+    }
+
     /// Starts a snapshot of the state at the last commit, after waiting for the writer to commit any open
     /// changes. The snapshot is streamed in bounded memory. Compactions remove nothing until the reader is
     /// dropped.

@@ -64,8 +64,8 @@ pub(crate) use protocol::level_entry;
 pub use protocol::{check_supported, protocol_level};
 pub use quotas::quotas;
 pub use range::{
-    Pinned, View, has_revision_filters, is_default_order, is_plain, key_after, options_at_store,
-    pair_bytes, range, range_within,
+    Pinned, View, has_revision_filters, is_default_order, is_in_key_order, is_plain, key_after,
+    options_at_store, pair_bytes, range, range_within,
 };
 pub use size::Workload;
 pub use txn::{deferred_txn, is_read_only, is_serializable, likely_reads, read_only_txn};

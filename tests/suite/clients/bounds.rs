@@ -7,8 +7,9 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use futures_util::{SinkExt, StreamExt, stream};
-use kvd_api::error::WireError;
+use kvd_api::error::{ANSWER_EXCEEDS_MEMORY_MESSAGE, WireError};
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
+use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::request_op::Request as Op;
 use kvd_api::pb::etcdserverpb::watch_client::WatchClient;
 use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
@@ -226,6 +227,58 @@ async fn untaken_branches_and_filtered_pairs_need_no_memory() -> Result<()> {
     let folders = tokio::task::spawn_blocking(get).await??;
     ensure!(folders.json()?["folders"][0]["keys"] == 21, "{}", folders.body);
     member.check_longest_turn()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_full_member_answers_only_the_lists_that_it_need_not_hold() -> Result<()> {
+    let cluster = Cluster::start(1, &["--memory-limit=10000000"]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, 30, 500_000).await?;
+    let mut sorted = list();
+    sorted.set_sort_order(SortOrder::Descend);
+    sorted.set_sort_target(SortTarget::Mod);
+    let refusal = kv.range(sorted.clone()).await.err().context("there is no room")?;
+    assert_eq!(refusal.message(), ANSWER_EXCEEDS_MEMORY_MESSAGE);
+    let address = member.client_address();
+    let path = "/v1/kv?key=many/&prefix";
+    let get = move || request_within(DEADLINE, &address, "GET", path, "", "");
+    let refusal = tokio::task::spawn_blocking(get).await??;
+    ensure!(refusal.body.contains(ANSWER_EXCEEDS_MEMORY_MESSAGE), "{}", refusal.status);
+
+    assert_eq!(kv.range(list()).await?.get_ref().kvs.len(), 30);
+    assert_eq!(kv.range(RangeRequest { limit: 3, ..sorted }).await?.get_ref().kvs.len(), 3);
+    Ok(())
+}
+
+/// The work is measured by the member's context switches, which depend little on the machine.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_transaction_of_gets_is_not_read_one_by_one() -> Result<()> {
+    const GETS: usize = 2_500;
+    let cluster = Cluster::start(1, &[MANY_OPS]).await?;
+    let member = &cluster.members[0];
+    let mut kv = client(member).await?;
+    fill(&mut kv, GETS, 10).await?;
+    let gets = (0..GETS).map(|number| requests::get(format!("many/{number:06}")));
+    let switches_before = context_switches(member)?;
+    let response = kv.txn(txn(gets.map(Op::RequestRange))).await?;
+    let switches = context_switches(member)?.saturating_sub(switches_before);
+    assert_eq!(response.get_ref().responses.len(), GETS);
+    ensure!(switches < GETS / 4, "{switches} context switches");
+    Ok(())
+}
+
+fn context_switches(member: &Member) -> Result<usize> {
+    let pid = member.pid().context("the member runs")?;
+    let mut switches = 0;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        // A thread may have exited meanwhile.
+        let status = std::fs::read_to_string(thread?.path().join("status")).unwrap_or_default();
+        for (_, count) in status.lines().filter_map(|line| line.split_once("_ctxt_switches:")) {
+            switches += count.trim().parse::<usize>()?;
+        }
+    }
+    Ok(switches)
 }
 
 #[tokio::test(flavor = "multi_thread")]

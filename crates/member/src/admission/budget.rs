@@ -9,7 +9,8 @@
 //!
 //! Each connection has a separate queue and account for each [`Purpose`], so a single-key read never waits
 //! behind a list. Each purpose also has a small overdraft. A member at its limit therefore still handles one
-//! large message at a time per connection, and one list in total.
+//! large message at a time per connection, and one plain list in total. A sorted or JSON list has no
+//! overdraft, because it would take the headroom that the other overdrafts need.
 //!
 //! Memory is *short* while the process is above its limit or a reservation does not fit. The budget then
 //! [reclaims](super::reclaim) memory from slow clients.
@@ -52,8 +53,8 @@ pub const PAGE_MAX: u64 = 8 << 20;
 /// `max(limit / OVERDRAFT_PART, OVERDRAFT_MIN)` bytes.
 const OVERDRAFT_PART: u64 = 32;
 const OVERDRAFT_MIN: u64 = 4 << 20;
-/// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to a
-/// [`Purpose::List`] or [`Purpose::LongLine`], which may use all of the machine's available memory.
+/// Largest reservation that may be granted above the memory limit, in bytes. This does not apply to
+/// a purpose that has a [ceiling](Budget::ceiling).
 pub const OVERDRAWN_RESERVATION_MAX: u64 = 32 << 20;
 /// Memory that deleting a key adds, in bytes: its tombstone's place in a segment and in the key's history.
 /// Both take 16, but count twice, because the allocator keeps the old copy of a growing list for a while.
@@ -82,8 +83,12 @@ pub enum Purpose {
     Key,
     /// A response of up to [`PAGE_MAX`] bytes.
     Page,
-    /// A response larger than [`PAGE_MAX`].
+    /// A response larger than [`PAGE_MAX`], whose pairs are read while it is sent.
     List,
+    /// A larger list of keys without their values, which is in memory as a whole.
+    KeyList,
+    /// A larger list that is in memory as a whole, because it is sorted, filtered or converted to JSON.
+    WholeList,
     /// A gRPC watch response, or a piece of one.
     Events,
     /// A JSON watch response, or a piece of one. Its memory is held for as long as the client keeps reading.
@@ -95,12 +100,12 @@ pub enum Purpose {
 impl Purpose {
     /// Classifies a multi-key response by the memory that it needs.
     pub fn of_response(bytes: u64) -> Purpose {
-        if bytes <= PAGE_MAX { Purpose::Page } else { Purpose::List }
+        Purpose::List.or_page(bytes)
     }
 
-    /// Returns true if one reservation at a time may exceed the limit by as much as the machine allows.
-    fn is_unbounded(self) -> bool {
-        matches!(self, Purpose::List | Purpose::LongLine)
+    /// Returns this kind of list, or [`Purpose::Page`] if it needs few enough `bytes`.
+    pub fn or_page(self, bytes: u64) -> Purpose {
+        if bytes <= PAGE_MAX { Purpose::Page } else { self }
     }
 }
 
@@ -234,7 +239,8 @@ impl Budget {
         kind: Purpose,
         bytes: u64,
     ) -> Result<Reservation> {
-        let capacity = self.available.max(self.limit);
+        let ceiling = self.ceiling(kind);
+        let capacity = ceiling.unwrap_or(self.available).max(self.limit);
         let mut waiting = pin!(self.reserve(id, kind, bytes));
         let mut is_too_large = bytes > capacity;
         while !is_too_large {
@@ -246,7 +252,7 @@ impl Budget {
             let state = self.state.lock();
             let is_only_list = state.balance(Account::Held(None, kind)) == 0;
             is_too_large =
-                kind.is_unbounded() && is_only_list && bytes > capacity.saturating_sub(state.idle);
+                ceiling.is_some() && is_only_list && bytes > capacity.saturating_sub(state.idle);
         }
         Overload::Memory.record();
         Err(Error::Peer(Box::new(answer_exceeds_memory())))
@@ -349,10 +355,9 @@ impl Budget {
         if needed.saturating_add(kept_free) <= self.limit {
             return Fit::Now(Charge::Regular);
         }
-        let (has_overdraft, bytes_max) = if kind.is_unbounded() {
-            let has_room =
-                state.balance(Account::Held(None, kind)) == 0 && needed <= self.available;
-            (has_room, self.available.saturating_sub(state.idle))
+        let (has_overdraft, bytes_max) = if let Some(ceiling) = self.ceiling(kind) {
+            let has_room = state.balance(Account::Held(None, kind)) == 0 && needed <= ceiling;
+            (has_room, ceiling.saturating_sub(state.idle))
         } else {
             let overdraft = self.overdraft();
             let has_room = state.balance(Account::Overdrawn(None, kind)) < overdraft
@@ -425,6 +430,18 @@ impl Budget {
     #[inline]
     pub fn was_short(&self) -> bool {
         self.was_short.load(Ordering::Relaxed)
+    }
+
+    /// Returns the process size up to which a single large reservation of this kind is granted, or `None` if
+    /// the kind has an [overdraft](Self::overdraft) instead.
+    fn ceiling(&self, kind: Purpose) -> Option<u64> {
+        match kind {
+            Purpose::List | Purpose::LongLine => Some(self.available),
+            // An operator needs such a list to find out what has filled the member.
+            Purpose::KeyList => Some(self.limit.midpoint(self.available)),
+            Purpose::WholeList => Some(self.limit),
+            _ => None,
+        }
     }
 
     fn overdraft(&self) -> u64 {
@@ -633,6 +650,17 @@ mod tests {
         let budget = Budget::new(500, 1000, || Some(900));
         assert!(budget.try_reserve(ClientId::default(), Purpose::List, 100).is_some());
         assert!(budget.try_reserve(ClientId::default(), Purpose::List, 101).is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_that_is_held_whole_leaves_the_headroom() {
+        let budget = Budget::new(80 << 20, 100 << 20, || Some(60 << 20));
+        for (kind, largest) in [(Purpose::WholeList, 20 << 20), (Purpose::KeyList, 30 << 20)] {
+            let reserve = |bytes| budget.reserve_if_possible(ClientId::default(), kind, bytes);
+            assert!(reserve(largest).await.is_ok());
+            let refusal = reserve(largest + 1).await;
+            assert!(refusal.is_err_and(|error| error.to_string().contains("add a limit")));
+        }
     }
 
     #[test]

@@ -32,6 +32,10 @@ pub fn cached_only<T>(read: impl FnOnce() -> T) -> T {
 }
 
 impl Records {
+    pub(crate) fn is_cold(&self) -> bool {
+        self.write_back.segments().is_cold()
+    }
+
     /// Reads the records at the ascending `revisions` from the segments, and passes each to `each` with its
     /// index in `revisions`. Tries the page cache first.
     pub(super) fn get_stored(

@@ -13,9 +13,14 @@ use kvd_api::pb::etcdserverpb::{RangeRequest, ResponseHeader};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
 use kvd_mvcc::{
-    Error, Pin, RangeOptions, RangeResult, RangeSize, Result, RevisionFilter, Store, WriteTxn,
+    Error, Pin, RangeOptions, RangeResult, RangeSize, Result, RevisionFilter, SortField, Store,
+    Top, WriteTxn,
 };
 use prost::Message;
+
+/// Largest limit for which the index selects the pairs of a sorted range. It takes about 150 bytes for each,
+/// also while it only measures the range, and thus before any memory is reserved.
+const TOP_COUNT_MAX: usize = 50_000;
 
 /// Something that ranges can be read from: the store, a pinned revision or an open transaction.
 pub trait View {
@@ -157,6 +162,7 @@ pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
         limit: limit_at_store(request),
         count_only: request.count_only,
         filter: filter(request),
+        top: top(request),
         ..RangeOptions::default()
     }
 }
@@ -164,8 +170,15 @@ pub fn options_at_store(request: &RangeRequest) -> RangeOptions {
 /// Returns true if the stored key-value pairs can be sent unchanged: in key order, unfiltered and with
 /// values.
 pub fn is_plain(request: &RangeRequest) -> bool {
-    let is_sorted = is_default_order(request) && request.sort_target == SortTarget::Key as i32;
-    is_sorted && !has_revision_filters(request) && !request.count_only && !request.keys_only
+    is_in_key_order(request)
+        && !has_revision_filters(request)
+        && !request.count_only
+        && !request.keys_only
+}
+
+/// Returns true if the response lists its pairs in ascending key order.
+pub fn is_in_key_order(request: &RangeRequest) -> bool {
+    is_default_order(request) && request.sort_target == SortTarget::Key as i32
 }
 
 /// Returns how many key-value pairs to read from the store, or 0 for all. Reading one more than the request's
@@ -175,6 +188,24 @@ fn limit_at_store(request: &RangeRequest) -> usize {
         return 0;
     }
     usize::try_from(request.limit).unwrap_or(usize::MAX).saturating_add(1)
+}
+
+/// Returns the pairs that the index can select for a request whose limit applies after sorting or filtering.
+/// As in [`limit_at_store`], there is one more than the limit.
+fn top(request: &RangeRequest) -> Option<Top> {
+    let limit = usize::try_from(request.limit).ok()?;
+    if !(1..=TOP_COUNT_MAX).contains(&limit) || limit_at_store(request) > 0 {
+        return None;
+    }
+    let field = match request.sort_target() {
+        SortTarget::Key => SortField::Key,
+        SortTarget::Version => SortField::Version,
+        SortTarget::Create => SortField::Created,
+        SortTarget::Mod => SortField::Modified,
+        SortTarget::Value => return None,
+    };
+    let is_descending = request.sort_order() == SortOrder::Descend;
+    Some(Top { field, is_descending, count: limit + 1 })
 }
 
 /// Estimates how many bytes `request` reads. `size` gives the number and size of the key-value pairs in its

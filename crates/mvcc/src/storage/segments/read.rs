@@ -219,6 +219,11 @@ impl Segments {
         self.read_suspect(&file, offset, summary)
     }
 
+    /// Returns true while a read from [`Source::PageCache`] fails without trying.
+    pub(crate) fn is_cold(&self) -> bool {
+        self.window.is_missing()
+    }
+
     /// Passes the records put at the ascending `revisions` to `each`, with their indexes in `revisions`.
     /// Skips dead and missing records.
     ///
@@ -229,7 +234,7 @@ impl Segments {
         source: Source,
         mut each: impl FnMut(usize, &[u8]),
     ) -> Result<()> {
-        if source == Source::PageCache && self.window.is_missing() {
+        if source == Source::PageCache && self.is_cold() {
             return Err(Error::NotCached);
         }
         let mut plan = Plan::default();

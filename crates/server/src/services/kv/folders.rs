@@ -11,6 +11,7 @@ use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::kvdpb::{CountFoldersRequest, ListLevelRequest};
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_api::wire::RangeResponse;
+use kvd_member::admission::budget::Purpose;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::{read_off_thread, run_long_read};
 use kvd_mvcc::{Pin, RangeOptions};
@@ -95,7 +96,8 @@ pub(crate) async fn list_level(
         .await?;
     call.prepay(length).await?;
     let memory = (length + pairs * limits::LONG_RESPONSE_KEY_BYTES) * limits::JSON_RESPONSE_FACTOR;
-    let reservation = member.budget.reserve_for_list(client, memory).await?;
+    let kind = Purpose::WholeList.or_page(memory);
+    let reservation = member.budget.reserve_if_possible(client, kind, memory).await?;
     let encoded = run_long_read(client, length, move || {
         response.more = level.walk(|pair| response.kvs.push(pair.encode_to_vec().into()))?;
         Ok(Bytes::from(response.encode_to_vec()))

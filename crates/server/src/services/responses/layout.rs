@@ -275,18 +275,29 @@ impl Layout {
     ) -> Result<Pieces> {
         let client = call.client();
         let history = Arc::new(call.resources().history(self.holds));
-        let pieces = stream::iter(self.parts).enumerate().map(move |(index, (part, length))| {
+        // Each piece is a job for another thread, which costs far more than reading a few pairs.
+        let positions = cuts(self.parts.iter().map(|(_, length)| *length), limits::PIECE_BYTES);
+        let mut parts = self.parts.into_iter();
+        let pieces = positions
+            .into_iter()
+            .map(move |positions| parts.by_ref().take(positions.len()).collect::<Vec<_>>());
+        let pieces = stream::iter(pieces).enumerate().map(move |(index, mut parts)| {
             let history = Arc::clone(&history);
             let list = list.clone().filter(|_| index < PREFERRED_PIECES);
             async move {
-                if let Part::Encoded(encoded) = part {
-                    return Ok(encoded.into());
+                if let [(Part::Encoded(encoded), _)] = &mut parts[..] {
+                    return Ok(std::mem::take(encoded).into());
                 }
+                let length = parts.iter().map(|(_, length)| length).sum();
                 let turn = list.map(|list| list.resume());
                 let queue = if turn.is_some() { QueueId::ListStep } else { QueueId::Connection };
                 let encode = move || {
                     let _turn = turn;
-                    part.encode(length)
+                    let mut message = Vec::with_capacity(length);
+                    for (part, _) in parts {
+                        part.encode(&mut message)?;
+                    }
+                    Ok(Bytes::from(message))
                 };
                 let piece = run_long_read(queue(client), length as u64, encode).await;
                 explain_reclaimed(&history, piece)
@@ -324,21 +335,20 @@ pub(crate) async fn begin_list(
 }
 
 impl Part {
-    /// Encodes this part into `length` bytes, copying each pair only once.
-    fn encode(self, length: usize) -> Result<Bytes> {
-        let mut message = Vec::with_capacity(length);
+    /// Appends this part to `message`, copying each pair only once.
+    fn encode(self, message: &mut Vec<u8>) -> Result<()> {
         match self {
-            Part::Encoded(encoded) => message = encoded,
+            Part::Encoded(encoded) => message.extend(encoded),
             Part::Read(number, pairs) => {
                 for pair in pairs {
-                    begin_field(number, pair.len(), &mut message);
+                    begin_field(number, pair.len(), message);
                     message.extend_from_slice(&pair);
                 }
             }
             Part::Unread(number, long, positions) => {
                 let mut starts = Vec::with_capacity(positions.len());
                 for length in &long.lengths[positions.clone()] {
-                    begin_field(number, *length as usize, &mut message);
+                    begin_field(number, *length as usize, message);
                     starts.push(message.len());
                     message.resize(message.len() + *length as usize, 0);
                 }
@@ -348,6 +358,6 @@ impl Part {
                 })?;
             }
         }
-        Ok(message.into())
+        Ok(())
     }
 }

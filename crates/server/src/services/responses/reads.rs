@@ -6,7 +6,7 @@
 use kvd_api::call::grpc_prefix;
 use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::{RangeRequest, TxnRequest};
-use kvd_member::admission::budget::{Purpose, Reservation};
+use kvd_member::admission::budget::{PAGE_MAX, Purpose, Reservation};
 use kvd_member::admission::refusal::Overload;
 use kvd_member::limits;
 use kvd_member::replica::off_thread::read_off_thread;
@@ -38,6 +38,10 @@ struct Needs {
     /// The most memory that any one range needs temporarily, for pairs that it reads but then drops because
     /// of its `limit`.
     dropped: u64,
+    /// Memory for the ranges that are read as a whole before they are sent.
+    held: u64,
+    /// True if a range is sorted or filtered.
+    has_whole_list: bool,
 }
 
 impl Needs {
@@ -65,9 +69,24 @@ impl Needs {
             None => bytes,
         };
         let read = limits::SORTED_RESPONSE_KEY_BYTES * size.pairs + content;
+        self.held += read;
+        self.has_whole_list |= !(request.keys_only && apply::is_in_key_order(request));
         self.content += returned(content);
         self.kept += returned(read);
         self.dropped = self.dropped.max(read - returned(read));
+    }
+
+    /// Classifies the response to `call`, for which `bytes` are reserved.
+    fn purpose(self, call: &Call, bytes: u64) -> Purpose {
+        // A few sorted pairs must not count against a plain list in the same transaction.
+        let held_bytes = self.held + as_json(call, self.content);
+        if held_bytes <= PAGE_MAX {
+            Purpose::of_response(bytes)
+        } else if self.has_whole_list || call.peer.gateway {
+            Purpose::WholeList
+        } else {
+            Purpose::KeyList
+        }
     }
 
     /// Returns the bytes to reserve for the response to `call`, or `None` if it is too small to need any.
@@ -169,7 +188,8 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Reservation>>
         return Ok(None);
     };
     call.prepay(needs.content).await?;
-    Ok(Some(call.member.budget.reserve_for_list(call.client(), bytes).await?))
+    let kind = needs.purpose(call, bytes);
+    Ok(Some(call.member.budget.reserve_if_possible(call.client(), kind, bytes).await?))
 }
 
 /// Reserves memory for the response to a committed write that turned out larger than estimated. If no memory
@@ -180,6 +200,7 @@ async fn reserve_needs(call: &Call, needs: Needs) -> Result<Option<Reservation>>
 async fn reserve_committed(call: &Call, needs: Needs, bytes: u64) -> Result<Reservation> {
     let budget = &call.member.budget;
     let client = call.client();
+    // Unlike a read, it may use all of the headroom, because the client cannot ask again.
     let kind = Purpose::of_response(bytes);
     let waiting = budget.reserve_eventually(client, kind, bytes);
     if bytes <= FORCED_MAX {

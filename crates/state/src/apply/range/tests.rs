@@ -113,6 +113,24 @@ fn ranges_answer_as_the_twin_does() {
 }
 
 #[test]
+fn a_sorted_range_with_a_limit_reads_only_the_values_that_it_needs() {
+    let (store, _dir) = store();
+    let everything =
+        RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let pairs = range(&store, &everything).expect("reads").kvs;
+    let longest_pair = pairs.iter().map(Bytes::len).max().expect("a pair");
+    let bounds = RangeOptions { bytes_max: 2 * longest_pair, ..RangeOptions::default() };
+    for target in [SortTarget::Key, SortTarget::Version, SortTarget::Create, SortTarget::Mod] {
+        let mut request = RangeRequest { limit: 1, ..everything.clone() };
+        request.set_sort_order(SortOrder::Descend);
+        request.set_sort_target(target);
+        assert!(range_within(&store, &request, bounds).expect("fits").more);
+        request.set_sort_target(SortTarget::Value);
+        assert!(matches!(range_within(&store, &request, bounds), Err(Error::TooLong)));
+    }
+}
+
+#[test]
 fn plain_ranges_pass_the_stored_bytes_through() {
     let (store, _dir) = store();
     let everything =
