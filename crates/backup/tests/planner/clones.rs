@@ -25,12 +25,15 @@ async fn the_full_backup_of_a_clone_does_not_replace_a_lost_head() {
 
 #[tokio::test]
 async fn the_last_uploads_of_members_that_stop_together_are_no_clone() {
-    let repository = Repository::new(Arc::new(Memory::default()), Keyring::default());
+    let memory = Arc::new(Memory::default());
+    let repository = Repository::new(memory.clone(), Keyring::default());
     let mut cluster = Cluster::new(0);
     cluster.head = upload(&repository, &cluster, Kind::Full).await;
     cluster.apply(None, 0, 0);
     let recorded = upload(&repository, &cluster, Kind::Delta).await;
     cluster.apply(None, 0, 0);
+    // A branch that ends no later than the cluster's upload counts as a rollback.
+    memory.lock().now += 1;
     let unrecorded = upload(&repository, &cluster, Kind::Delta).await;
     let catalog = Catalog::read(&repository, "h").await.unwrap();
     let head = Head { id: recorded.id, index: recorded.index };
@@ -39,7 +42,10 @@ async fn the_last_uploads_of_members_that_stop_together_are_no_clone() {
         let mut auditor = Auditor::new(&repository, "h");
         auditor.set_cluster_revision(revision);
         let audit = auditor.audit(&catalog, head).await.unwrap();
-        assert_eq!((audit.branches, audit.has_forked, audit.problem), (clones, clones > 0, None));
+        assert_eq!((audit.branches, audit.problem), (clones, None));
+        // A restore sees a fork only once this cluster's next upload differs from the other one.
+        assert!(!audit.has_forked);
+        assert!(audit.needs_delta || clones == 0);
     }
 }
 
