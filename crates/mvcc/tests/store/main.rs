@@ -7,4 +7,5 @@ mod installs;
 mod kill;
 mod power_cut;
 mod readers;
+mod redb_pieces;
 mod sled_metadata;
