@@ -259,3 +259,20 @@ async fn a_cluster_that_the_last_release_has_recovered_can_be_upgraded() -> Resu
     join(&mut cluster, 0, 3).await?;
     roll(&mut cluster, &[3, 0], None).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs KVD_RELEASED"]
+async fn an_upgraded_follower_of_a_restored_cluster_accepts_a_quota() -> Result<()> {
+    let mut cluster = found(3, 3).await?;
+    save_and_spoil(&cluster).await?;
+    kill_all(&mut cluster)?;
+    for index in 0..3 {
+        cluster.members[index].set_program(Some(&released("kvd")?));
+        restore(&mut cluster, index, 3, &released("kvutl")?)?;
+    }
+    check_good(&cluster.members).await?;
+    cluster.move_leader(0).await?;
+    roll(&mut cluster, &[2], None).await?;
+    kvctl(&cluster.members[2], "quota set app/ --keys=1").await?;
+    Ok(())
+}

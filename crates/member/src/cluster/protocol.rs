@@ -20,13 +20,15 @@ use kvd_api::{PREVIOUS_PROTOCOL_LEVEL, PROTOCOL_LEVEL};
 use kvd_mvcc::Store;
 use kvd_state::apply;
 use kvd_state::error::{Error, Result};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::members;
 use crate::replica::context::MemberContext;
 
 /// How often a member checks whether it can raise the protocol level without an operator.
 const RAISE_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a follower that reaches all members leaves it to the leader to raise the protocol level.
+const LEADER_GRACE: Duration = Duration::from_secs(1);
 /// Longest time between checks of whether an upgrade is due to be finalized.
 const FINALIZE_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -52,15 +54,20 @@ async fn is_new_cluster(member: &MemberContext) -> bool {
         || member.read_barrier().await.is_ok() && member.store.current_revision() <= 1
 }
 
-/// Raises the cluster to the highest level that needs no finalizing, whenever this member leads. Returns once
-/// the cluster has that level.
+/// Raises the cluster to the highest level that needs no finalizing. Returns once the cluster has that level.
 async fn raise_at_once(member: &MemberContext) {
     let mut level =
         if is_new_cluster(member).await { PROTOCOL_LEVEL } else { PREVIOUS_PROTOCOL_LEVEL };
+    let mut complete_since = Instant::now();
     while !member.has_level(level) {
+        if member.first_readiness.is_pending() || !member.unreached_members().is_empty() {
+            complete_since = Instant::now();
+        }
+        // Needed for 0.11.0, which as leader leaves a restored cluster at level 0 for a day.
+        let is_overdue = complete_since.elapsed() >= LEADER_GRACE;
         // The probes tell whether a poll can succeed, so a missing member causes no polling.
-        let can_raise =
-            member.raft.is_leader() && member.node.all_peers_support(PREVIOUS_PROTOCOL_LEVEL);
+        let can_raise = (member.raft.is_leader() || is_overdue)
+            && member.node.all_peers_support(PREVIOUS_PROTOCOL_LEVEL);
         if (can_raise || level > PREVIOUS_PROTOCOL_LEVEL)
             && let Ok(statuses) = members::ask_all(member, Default::default()).await
         {
