@@ -6,7 +6,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
 
 /// A body's announced length is allocated once `1 / ARRIVED_PART` of it has arrived. Allocating it at once
-/// would let mere headers exhaust the address space, and growing to the end would leave twice its size behind.
+/// would let mere headers exhaust the address space, and growing to the end would double its cost.
 const ARRIVED_PART: usize = 8;
 
 /// Reads a whole body. Fails with a `LengthLimitError` if it has more than `bytes_max` bytes.

@@ -87,7 +87,7 @@ impl<H: Handler> Session<H> {
         } else if let Some((stream, _)) = self.streams.get(slot) {
             match self.flow.grow_stream_send_window(&mut stream.windows, increment) {
                 Ok(()) if stream.has_unsent_data() => self.streams.queue_for_poll(slot),
-                // gRPC's C core sends an update before each request. A poll would take a get out of its queue.
+                // gRPC's C core sends this before each request. A poll would exempt a get from refusal.
                 Ok(()) => {}
                 Err(reason) => self.reset_and_close(slot, reason),
             }

@@ -92,8 +92,8 @@ impl<H: Handler> Session<H> {
         }
     }
 
-    /// Postpones the stream in `slot`, whose turn to send has come, if it is a get for which the two conditions
-    /// hold. Returns true if it did.
+    /// Postpones the stream in `slot`, whose turn to send has come, if it is a get for which the two
+    /// conditions hold. Returns true if it did.
     pub(super) fn try_postpone_stale_get(&mut self, slot: u32) -> bool {
         let Some(missed) = self.missed_deadline else { return false };
         let Some((stream, _)) = self.streams.get(slot) else { return false };
