@@ -72,7 +72,8 @@ test_on_kvd_and_etcd!(the_undo_is_one_revision_in_the_same_cluster);
 async fn the_undo_is_one_revision_in_the_same_cluster(program: Option<&Path>) -> Result<()> {
     let shell = Shell(Cluster::start_program(program, 1, &[]).await?);
     shell.run("kvctl profile add other --endpoints=unix://$PWD/none; mkdir config; cd config; touch $(seq 128)")?;
-    let text = shell.run(&format!("{APPLY} --yes --profile=other --insecure-discovery=false"))?;
+    let flags = "--profile=other --endpoints=$KVCTL_ENDPOINTS --insecure-discovery=false";
+    let text = shell.run(&format!("{APPLY} --yes {flags}"))?;
     ensure!(text.contains("--insecure-discovery=false"), "{text}");
     shell.expect(&format!("unset KVCTL_ENDPOINTS; {}", undo_in(&text)?), 0, "reverted 128 keys")?;
     shell.expect(&format!("{APPLY} --yes"), 0, "in revision 4\n")?;
