@@ -1,6 +1,7 @@
 //! Members on hosts of their own, which come back with another address.
 
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
@@ -71,6 +72,20 @@ impl Members {
             .arg(format!("--advertise-client-urls=http://{name}.{DOMAIN}:2379"))
             .env_remove("KVD_BIN");
         Process::start(command, self.hosts.folder.path(), &format!("{ip}.log"))
+    }
+
+    /// Runs `program` on the host of the member at `place`, and returns its output.
+    fn run_on_host(&self, place: usize, program: &str, arguments: &str) -> Result<String> {
+        let mut command = self.hosts.command(self.running[place].0, Path::new(program));
+        let output = command.args(arguments.split(' ')).output()?;
+        ensure!(output.status.success(), "{program} {arguments}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    /// Returns the number of connections from the member at `from` to the peer port of the one at `to`.
+    fn count_connections(&self, from: usize, to: usize) -> Result<usize> {
+        let filter = format!("-Htn state established dst {}:2380", self.running[to].0);
+        Ok(self.run_on_host(from, "ss", &filter)?.lines().count())
     }
 
     /// Returns two IDs: the leader's and that of the member at `place`.
@@ -213,5 +228,51 @@ async fn two_followers_with_stale_names_outlive_their_leader() -> Result<()> {
         let kvctl = Kvctl::at(&format!("{}:2379", members.running[follower].0));
         wait::until("a put", DEADLINE, || async { kvctl.succeed(&["put", "key", "2"]) }).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
+async fn a_member_is_found_while_its_name_leads_to_two_others() -> Result<()> {
+    if !isolated("hosts::a_member_is_found_while_its_name_leads_to_two_others")? {
+        return Ok(());
+    }
+    let mut members = Members::start().await?;
+    let leader = members.leader().await?;
+    let (moved, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let wrong = Record::Addresses(vec![members.running[leader].0, members.running[other].0]);
+    members.hosts.names.publish(&format!("{}.{DOMAIN}", NAMES[moved]), wrong);
+    let kvctl = Kvctl::at(&format!("{}:2379", members.lose(moved).await?));
+    wait::until("a put", DEADLINE, || async { kvctl.succeed(&["put", "key", "1"]) }).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs namespaces"]
+async fn a_partition_heals_although_the_name_leads_to_another_member() -> Result<()> {
+    if !isolated("hosts::a_partition_heals_although_the_name_leads_to_another_member")? {
+        return Ok(());
+    }
+    let members = Members::start().await?;
+    let leader = members.leader().await?;
+    let (cut, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let kvctl = |place: usize| Kvctl::at(&format!("{}:2379", members.running[place].0));
+    wait::until("all four connections", DEADLINE, || async {
+        ensure!(members.count_connections(leader, cut)? >= 4);
+        Ok(())
+    })
+    .await?;
+    members.publish(cut, members.running[other].0);
+    members.run_on_host(cut, "ip", "link set eth0 down")?;
+    // The connection for snapshots has a long timeout, so it may stay open.
+    wait::until("the entries to go to the wrong member", DEADLINE, || async {
+        kvctl(leader).succeed(&["put", "key", "1"])?;
+        ensure!(members.count_connections(leader, cut)? <= 1);
+        ensure!(members.count_connections(leader, other)? > 4);
+        Ok(())
+    })
+    .await?;
+    members.run_on_host(cut, "ip", "link set eth0 up")?;
+    wait::until("a put", DEADLINE, || async { kvctl(cut).succeed(&["put", "key", "2"]) }).await?;
     Ok(())
 }

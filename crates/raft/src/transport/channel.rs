@@ -136,6 +136,15 @@ impl PeerChannel {
         }
     }
 
+    /// Closes the connection if a probe on it was refused and its address came from a host name. Another
+    /// process may have taken over that address, and the next connection may find the peer elsewhere.
+    pub(super) fn disconnect_if_refused(&self, failure: &Status) {
+        let is_response = failure.source().is_none();
+        if is_response && self.hints.connected().is_some() {
+            self.disconnect();
+        }
+    }
+
     /// Closes the current connection, or the one being made. The next use connects again.
     pub(crate) fn disconnect(&self) {
         let old = std::mem::take(&mut *self.current.lock());

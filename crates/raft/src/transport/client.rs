@@ -6,7 +6,6 @@ pub(super) mod preconnect;
 mod processes;
 
 use std::collections::HashMap;
-use std::error::Error as _;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -470,10 +469,7 @@ impl Peer {
     /// the connection that carried it. If the peer has moved, closes the connections to its old address.
     fn close_stale_connections(&self, failure: Option<&Status>) {
         if let Some(status) = failure {
-            let is_response = status.source().is_none();
-            if is_response && self.control.hints.connected().is_some() {
-                self.control.disconnect();
-            }
+            self.control.disconnect_if_refused(status);
         } else if let Some(moved) = self.addresses.lock().mark_verified() {
             for channel in [&self.append, &self.forward, &self.snapshot] {
                 if channel.hints.connected().is_some_and(|it| it != moved) {

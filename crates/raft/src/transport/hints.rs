@@ -11,22 +11,25 @@
 //! The last two are kept only while the peer is unreachable. Only the control connection tries them, because
 //! its probes show whether the right member is there. TLS always checks the name in the URL.
 //!
-//! Another process may have taken over any of these addresses. So if an address accepted the last control
-//! connection but no probe, the next control connection tries it last. URLs with an IP address get no hints.
+//! Another process may have taken over any of these addresses. So the control connection tries those last
+//! that accepted a connection but no probe, and takes them in turn. URLs with an IP address get no hints.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
 
+/// Maximum number of addresses that are remembered as [suspects](Hints::suspects).
+const SUSPECTS_MAX: usize = 32;
+
 /// The network addresses at which one peer was last seen. All connections to that peer share them.
 #[derive(Debug, Default)]
 pub(crate) struct PeerAddresses {
     /// The `host:port` from the peer's URL, and the address at which the peer last accepted a probe.
     verified: Option<(String, SocketAddr)>,
-    /// The `host:port` and IP address of the latest connection for heartbeats and probes. Cleared once a
-    /// successful probe shows that the right peer is at that address.
-    unverified: Option<(String, SocketAddr)>,
+    /// The `host:port` and IP address of each connection for heartbeats and probes since the last successful
+    /// probe, the latest one last.
+    unverified: Vec<(String, SocketAddr)>,
     /// The addresses at which other members reach the peer.
     pub(super) reported: Vec<IpAddr>,
     pub(super) caller: Option<IpAddr>,
@@ -43,7 +46,7 @@ impl PeerAddresses {
     pub(super) fn mark_verified(&mut self) -> Option<SocketAddr> {
         self.reported.clear();
         self.caller = None;
-        let (name, address) = self.unverified.take()?;
+        let (name, address) = std::mem::take(&mut self.unverified).pop()?;
         let (_, before) = self.verified.replace((name, address))?;
         (address != before).then_some(address)
     }
@@ -67,11 +70,14 @@ impl Hints {
         (verified_name == name).then_some(address)
     }
 
-    /// Returns the address of the last connection on which no probe has succeeded. It should be dialled last,
-    /// because another process may be listening there. Returns `None` unless this channel carries the probes.
-    pub(super) fn suspect(&self) -> Option<SocketAddr> {
-        let address = self.peer.lock().unverified.as_ref()?.1;
-        self.is_for_probes.then_some(address)
+    /// Returns the addresses that have accepted a connection but no probe, the latest one last. They should
+    /// be dialled last, and in this order, because other processes may be listening there. Returns none
+    /// unless this channel carries the probes.
+    pub(super) fn suspects(&self) -> Vec<SocketAddr> {
+        if !self.is_for_probes {
+            return Vec::new();
+        }
+        self.peer.lock().unverified.iter().map(|(_, address)| *address).collect()
     }
 
     /// Returns the addresses that other members report, and then the one from which the peer last called,
@@ -87,7 +93,12 @@ impl Hints {
     pub(super) fn note_connection(&self, name: &str, address: SocketAddr) {
         *self.connected.lock() = Some(address);
         if self.is_for_probes {
-            self.peer.lock().unverified = Some((name.to_owned(), address));
+            let unverified = &mut self.peer.lock().unverified;
+            unverified.retain(|(_, other)| *other != address);
+            if unverified.len() >= SUSPECTS_MAX {
+                unverified.remove(0);
+            }
+            unverified.push((name.to_owned(), address));
         }
     }
 

@@ -140,9 +140,9 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
     let invalid = || io::Error::new(io::ErrorKind::InvalidInput, "must be HOST:PORT");
     let (host, port) = name.rsplit_once(':').ok_or_else(invalid)?;
     let port = port.parse().map_err(|_| invalid())?;
-    let suspect = hints.suspect();
+    let suspects = hints.suspects();
     let verified = hints.verified(name);
-    let first = if verified == suspect { None } else { verified };
+    let first = verified.filter(|it| !suspects.contains(it));
     let mut attempts = FuturesUnordered::from_iter(first.map(attempt));
     if let Ok(Some((address, Ok(stream)))) = timeout(HEAD_START, attempts.next()).await {
         return Ok((address, stream));
@@ -160,7 +160,7 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
         }
     }
     addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
-    addresses.make_contiguous().sort_by_key(|it| Some(*it) == suspect);
+    addresses.make_contiguous().sort_by_key(|it| suspects.iter().position(|other| other == it));
     loop {
         attempts.extend(addresses.pop_front().map(attempt));
         tokio::select! {

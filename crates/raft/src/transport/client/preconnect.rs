@@ -58,8 +58,10 @@ impl Peer {
     /// Opens one connection by sending a probe on it. The probe has no timeout, because it may wait behind
     /// entries on a slow link. If the peer is silent, HTTP/2 pings close the connection.
     pub(crate) async fn open(&self, purpose: Purpose) -> Result<(), tonic::Status> {
-        self.client(purpose).probe(self.request(pb::ProbeRequest::default())).await?;
-        self.channel(purpose).mark_verified();
+        let channel = self.channel(purpose);
+        let reply = channel.client().probe(self.request(pb::ProbeRequest::default())).await;
+        reply.inspect_err(|status| channel.disconnect_if_refused(status))?;
+        channel.mark_verified();
         Ok(())
     }
 }
