@@ -253,6 +253,7 @@ async fn an_overwritten_key_is_a_copy_only_if_a_move_can_have_written_it() -> Re
     for (count, accident, is_move) in [
         (130, "kvctl del --prefix count/; fill limit 0", false),
         (2, "fill limit 0; kvctl del --prefix count/", false),
+        (130, "fill limit 0; kvctl del --prefix count/", false),
         (2, "txn 'del --prefix count/' 'put limit/1 0' 'put limit/2 0'", false),
         (2, "kvctl mv count/ limit/ --overwrite", true),
         (130, "kvctl mv count/ limit/ --overwrite", true),
@@ -276,6 +277,41 @@ async fn an_overwritten_key_is_a_copy_only_if_a_move_can_have_written_it() -> Re
             assert_eq!(limits, expected.repeat(count), "{accident}, {period}");
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_overwritten_copy_stays_if_the_undo_sees_only_part_of_its_move() -> Result<()> {
+    let many = r#"seq -f '{"key":"app/a/%g","value":"v"}' 130 | kvctl import"#;
+    let large = "for key in 1 2 3; do yes $key | head -c 200000 | kvctl put app/a/$key; done";
+    for (accident, scope) in [
+        ("kvctl mv app/a/z app/b/z --overwrite".to_owned(), "app/ app/a/"),
+        (format!("{many}; kvctl mv app/a/ app/b/ --overwrite"), "--exact app/a/z app/b/z c"),
+        (format!("{many}; kvctl mv app/a/ app/b/ --overwrite"), "app/a/z --range-end=b"),
+        (format!("{large}; kvctl mv app/a/ app/b/ --overwrite"), "app/"),
+    ] {
+        let shell = Shell(Cluster::start(1, &["--unsafe-no-fsync"]).await?);
+        shell.run(&format!("kvctl put app/a/z moved; kvctl put app/b/z old; {accident}"))?;
+        let client = Client::builder(shell.0.client_urls()).request_timeout(DEADLINE).build()?;
+        let end = client.get("a", GetOptions::new()).await?.header.context("a header")?.revision;
+        shell.run(&format!("kvctl put app/a/z new; kvctl revert {scope} --undo=4-{end} --yes"))?;
+        assert_eq!(shell.run("kvctl get app/b/z --print-value-only")?, "moved\n", "{scope}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_flood_with_other_shares_of_the_deleted_values_makes_room_for_them() -> Result<()> {
+    let shell = Shell(Cluster::start(1, &["--unsafe-no-fsync"]).await?);
+    let fill = r#"fill() { seq -f "{\"key\":\"app/$1/%g\",\"value\":\"$2\"}" $3 | kvctl import; }"#;
+    shell.run(&format!("{fill}; fill on true 100; fill off false 100"))?;
+    let before = shell.run("kvctl get app/ --prefix")?;
+    let client = Client::builder(shell.0.client_urls()).request_timeout(DEADLINE).build()?;
+    let good = client.get("a", GetOptions::new()).await?.header.context("a header")?.revision;
+    shell.run("kvctl quota set app/ --keys=200; kvctl del app/ --prefix")?;
+    shell.run(&format!("{fill}; fill x true 110; fill y false 90"))?;
+    shell.run(&format!("kvctl revert app/ --to={good} --yes"))?;
+    assert_eq!(shell.run("kvctl get app/ --prefix")?, before);
     Ok(())
 }
 

@@ -48,8 +48,11 @@ fn pair_copies_with_sources(changes: &mut [Change], named_copies: &HashSet<Bytes
     let mut places: HashMap<_, _> =
         changes.iter().map(|change| change.key.clone()).zip((0..).map(Some)).collect();
     for (value, positions) in sources {
-        // With too few copies, the last source could lose its copy and then find no room.
-        if let Some(keys) = copies.get_mut(value).filter(|keys| keys.len() >= positions.len()) {
+        let Some(keys) = copies.get_mut(value) else { continue };
+        // With too few copies, the first sources get none, so that the last cannot lose its copy and then
+        // find no room. Known copies are not paired by such a guess.
+        let unpaired = positions.len().saturating_sub(keys.len());
+        if unpaired == 0 || !keys.iter().any(|key| named_copies.contains(*key)) {
             let mut surplus = keys.iter().map(|key| (reversed(key), *key)).collect();
             for position in &positions {
                 take_closest(&mut surplus, &changes[*position].key);
@@ -58,8 +61,8 @@ fn pair_copies_with_sources(changes: &mut [Change], named_copies: &HashSet<Bytes
             places.extend(surplus.map(|key| (key.clone(), None)));
             keys.retain(|key| places[*key].is_some());
             keys.sort();
-            places
-                .extend(keys.iter().map(|key| (*key).clone()).zip(positions.into_iter().map(Some)));
+            let positions = positions.into_iter().skip(unpaired).map(Some);
+            places.extend(keys.iter().map(|key| (*key).clone()).zip(positions));
         }
     }
     // The sort is stable, so a copy stays behind its source.
