@@ -1,6 +1,7 @@
 // Calls to the member that serves this page.
 
 import { toBase64 } from './bytes.js';
+import { askBeforeLeaving } from './dom.js';
 
 /** The URL above /ui/. Behind a proxy it may have a path. */
 const BASE = new URL('../', document.baseURI);
@@ -201,7 +202,9 @@ export function call(path, body = {}, signal) {
 
 /** As `post`, for a request that changes something. Its error says whether the outcome is unknown. A `timeout` of 0 is none. */
 export function write(path, body, timeout) {
-  return post(path, body, undefined, timeout).catch((error) => {
+  // A reload would lose the answer, and with it the undo of a deletion.
+  const stopAsking = askBeforeLeaving();
+  return post(path, body, undefined, timeout).finally(stopAsking).catch((error) => {
     error.isUnsure = !(error instanceof ApiError) || error.interrupted;
     throw error;
   });

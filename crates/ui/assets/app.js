@@ -49,12 +49,12 @@ function requested() {
   return { wanted: views().find((one) => one.name === path) ?? views()[0], parameters: new URLSearchParams(query) };
 }
 
-/** Shows the view of the current URL. If it is already open, it only gets the new parameters, unless it is drawn `again`. */
+/** Shows the view of the current URL. If it is already open, it only gets the new parameters, unless it is drawn `again`, which it may refuse. */
 function route(again = false) {
   const { wanted, parameters } = requested();
   showNavigation(wanted);
   if (current?.name === wanted.name) {
-    if (again && wanted.isPublic) return;
+    if (again && (wanted.isPublic || current.shown?.isKept?.())) return;
     if (!again && current.shown?.update) return current.shown.update(parameters);
   }
   current?.leaving.abort();

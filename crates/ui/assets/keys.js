@@ -224,7 +224,6 @@ class KeysView {
     const { signal } = this.loading;
     this.problem.show('');
     if (this.list.childElementCount === 0) this.summary.textContent = 'Loading…';
-    this.more.disabled = true;
     try {
       const { prefix, way } = this.at;
       await checkAccess('read', way === 'list' ? listRange(prefix) : prefixRange(way === 'containing' ? searchable(prefix) : prefix));
@@ -242,8 +241,6 @@ class KeysView {
       this.addPage(answer);
     } catch (error) {
       if (!signal.aborted && !this.signal.aborted) this.refused(error);
-    } finally {
-      this.more.disabled = false;
     }
   }
 

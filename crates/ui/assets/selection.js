@@ -2,7 +2,7 @@
 
 import * as api from './api.js';
 import { escape } from './bytes.js';
-import { button, confirm, count, h, namesView, plural, toast } from './dom.js';
+import { button, confirm, count, h, lastingToast, namesView, plural, toast } from './dom.js';
 import { offerUndo, offerUndoIfDeleted, rangeOf } from './undo.js';
 
 /** Number of entries in a transaction. Members accept 128. */
@@ -86,7 +86,9 @@ export async function removeAll(entries) {
         break;
       }
       if (!(await confirm('Delete keys', question(entries, keys, isAgain), `Delete ${plural(keys, 'key')}`))) break;
-      if (await removeEntries(entries, revision, isAgain, deletions)) break;
+      const notice = lastingToast();
+      notice.show('info', [`Deleting ${plural(keys, 'key')}…`, h('progress', { 'aria-label': 'Delete' })]);
+      if (await removeEntries(entries, revision, isAgain, deletions).finally(() => notice.element.remove())) break;
     }
   } catch (error) {
     toast(api.explain(error), 'error');

@@ -78,9 +78,8 @@ export function offerUndo(text, deletions) {
 }
 
 /** @param {Offer} offer */
-function showOffer(offer) {
+function showOffer(offer, notice = lastingToast()) {
   const { text, command, deletions } = offer;
-  const notice = lastingToast();
   const plan = async () => {
     const steps = new Map();
     // If a key was deleted twice, its last value counts.
@@ -95,6 +94,7 @@ function showOffer(offer) {
     return { steps: unleased, leased: steps.size - unleased.length };
   };
   const undo = new Undo(notice, {
+    offer,
     plan,
     check: () => checkDeletions(deletions),
     total: deletions.reduce((sum, { keys }) => sum + keys, 0),
@@ -104,6 +104,7 @@ function showOffer(offer) {
   withStorage(() => sessionStorage.setItem(undo.id, JSON.stringify(offer)));
   const links = deletions.map(({ revision, link }) => link && [' ', h('a', { href: link }, `Show revision ${revision}`)]);
   notice.show('good', [text, links], [button('Undo', () => undo.run())], () => withStorage(() => sessionStorage.removeItem(undo.id)));
+  return undo;
 }
 
 /** Returns the URL of the changes to `entries` in a period, or '' if the user may not read the folder that contains them. */
@@ -205,8 +206,11 @@ export function showStoredUndos() {
     const undos = Object.keys(sessionStorage).filter((id) => id.startsWith(STORAGE_PREFIX)).map((id) => ({ id, ...JSON.parse(sessionStorage.getItem(id)) }));
     const age = (undo) => Number(undo.deletions?.[0].revision ?? Number.MAX_SAFE_INTEGER);
     for (const undo of undos.toSorted((a, b) => age(a) - age(b))) {
-      if (undo.deletions) showOffer(undo);
-      else showStopped(lastingToast(), undo.id, `An undo stopped with up to ${undo.left} left.`, undo, []);
+      const notice = lastingToast();
+      // Only a compaction leaves a note, and the page cannot continue after one.
+      const actions = undo.offer && !undo.note ? [button('Continue', () => showOffer(undo.offer, notice).run())] : [];
+      if (undo.deletions) showOffer(undo, notice);
+      else showStopped(notice, undo.id, `An undo stopped with up to ${undo.left} left.`, undo, actions);
     }
   });
 }
@@ -262,7 +266,7 @@ class Undo {
 
   /** @param {Remedy} remedy */
   remember(remedy) {
-    withStorage(() => sessionStorage.setItem(this.id, JSON.stringify({ left: this.left(), ...remedy })));
+    withStorage(() => sessionStorage.setItem(this.id, JSON.stringify({ left: this.left(), offer: this.task.offer, ...remedy })));
   }
 
   showProgress() {

@@ -108,7 +108,7 @@ function visible(text) {
 function exactTexts(values) {
   const texts = values.map(toText);
   if (texts.includes(null)) return values.map(hexDump);
-  const isClear = texts.every(isReadable) && lineEndOf(texts.join(' ')) && new Set(texts.map(visible)).size === texts.length;
+  const isClear = texts.every(isReadable) && lineEndOf(texts.join(' '))?.endsWith('\n') && new Set(texts.map(visible)).size === texts.length;
   return isClear ? texts : values.map((bytes) => escape(bytes, true));
 }
 

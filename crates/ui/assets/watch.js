@@ -5,7 +5,7 @@ import * as api from './api.js';
 import { escape, fromBase64, leaseName, prefixRange, toBase64, unescape } from './bytes.js';
 import { button, count, field, h, pause, problemBox } from './dom.js';
 import { link } from './keys.js';
-import { checkAccess, firstPrefix, formRange, mayRead, readable } from './session.js';
+import { checkAccess, firstPrefix, formRange, mayRead, readable, session } from './session.js';
 import { valueDiff, preview, valueView } from './value.js';
 
 /** Maximum number of events in the list, and of events that wait while it is paused. */
@@ -16,8 +16,11 @@ export const title = 'Watch';
 
 export function show(root, parameters, signal) {
   const view = new WatchView(root, signal);
+  const { user } = session;
   view.open(parameters);
   return {
+    // A new login of the same user, or a change to its roles, must not begin the list again.
+    isKept: () => session.user === user && (view.running !== null || view.seen > 0),
     update: (changed) => view.open(changed),
     shortcuts: {
       '/': () => view.name.focus(),
@@ -153,6 +156,7 @@ class WatchView {
       this.clear();
       this.asked = JSON.stringify(create);
       this.create = create;
+      this.since = create.start_revision;
     }
     const parameters = new URLSearchParams({ [this.exact.checked ? 'k' : 'p']: this.name.value });
     if (create.start_revision) parameters.set('from', this.from.value.trim());
@@ -191,7 +195,7 @@ class WatchView {
         this.tell('The member closed the watch. Trying again…');
       } catch (error) {
         if (api.isAborted(error) || signal.aborted) return this.tell('Stopped.');
-        if (!error.interrupted && !error.throttled) {
+        if (!error.interrupted && !error.throttled && !error.needsUser) {
           this.problem.show(api.explain(error));
           return this.tell('Ended.');
         }
@@ -205,7 +209,7 @@ class WatchView {
   take(answer, create) {
     const { header, events = [], compact_revision: compacted } = answer;
     if (answer.created) {
-      this.since = create.start_revision ?? header.revision;
+      this.since ??= header.revision;
       create.start_revision ??= String(BigInt(header.revision) + 1n);
     }
     if (compacted) this.receive({ gap: `Gap: changes from revision ${create.start_revision} until ${compacted} may be missing, because that history was compacted.` });

@@ -170,6 +170,24 @@ async fn an_undo_and_its_link_survive_a_reload_and_restore_only_that_revision() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium, chromedriver"]
+async fn a_stopped_undo_continues_after_a_reload() -> Result<()> {
+    let (turn, shell) = open_after("kvctl put app/a old", "keys?p=app/").await?;
+    let browser = &turn.browser;
+    browser.click("button", "Delete this folder…")?;
+    browser.click("dialog button", "Delete 1 key")?;
+    browser.until_shown("1 key deleted.").await?;
+    lose_answer(browser, "count_only")?;
+    browser.click("#toasts button", "Undo")?;
+    browser.until_shown("The undo stopped").await?;
+    browser.reload()?;
+    browser.click("#toasts button", "Continue")?;
+    browser.until_shown("1 key restored.").await?;
+    assert_eq!(shell.run("kvctl get app/a --print-value-only")?, "old\n");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
 async fn a_tenant_without_a_prefix_can_finish_an_undo() -> Result<()> {
     let turn = turn().await?;
     let browser = &turn.browser;

@@ -95,6 +95,24 @@ async fn a_watch_continues_after_a_restart_or_a_stop_and_marks_a_gap() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs chromium, chromedriver"]
+async fn a_watch_continues_after_a_new_login() -> Result<()> {
+    let (turn, shell) =
+        open_after("kvctl user add root:old; kvctl auth enable", "watch?p=app/").await?;
+    let browser = &turn.browser;
+    sign_in(browser, "root", "old").await?;
+    browser.until_shown("Watching since revision 1").await?;
+    shell.run("kvctl put app/a 1 --user=root:old")?;
+    until_listed(browser, 1..=1).await?;
+    shell.run("echo new | kvctl user passwd root --interactive=false --user=root:old")?;
+    browser.until_shown("Your session has ended").await?;
+    shell.run("kvctl put app/a 2 --user=root:new")?;
+    sign_in(browser, "root", "new").await?;
+    until_listed(browser, 1..=2).await?;
+    browser.until_shown("Watching since revision 1").await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromium, chromedriver, nginx"]
 async fn a_reader_behind_nginx_misses_nothing_in_a_rolling_restart() -> Result<()> {
     let turn = turn().await?;
