@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
 
-pub(crate) const DEFAULT_URL: &str = "http://localhost:2380";
+const DEFAULT_URL: &str = "http://localhost:2380";
 
 /// An offline administration tool for kvd data directories, snapshots and backups.
 #[derive(Debug, Parser)]

@@ -14,6 +14,8 @@
 //!    accepting writes.
 //! 4. `forced`, for the old members that the survivor has never known.
 //!
+//! A sender without an incarnation passes, unless the receiver is recovered and does not know it.
+//!
 //! A mismatch only refuses the sender. It never stops a member.
 
 use std::sync::Arc;

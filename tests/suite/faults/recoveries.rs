@@ -74,6 +74,11 @@ fn kill_all(cluster: &mut Cluster) -> Result<()> {
 
 /// Restores a member with the old token, as one of `count` founders, and starts it.
 fn restore(cluster: &mut Cluster, index: usize, count: usize, kvutl: &Path) -> Result<()> {
+    restore_data(cluster, index, count, kvutl)?;
+    cluster.spawn(index)
+}
+
+fn restore_data(cluster: &Cluster, index: usize, count: usize, kvutl: &Path) -> Result<()> {
     let member = &cluster.members[index];
     fs::remove_dir_all(member.data_dir())?;
     let line = format!(
@@ -87,7 +92,7 @@ fn restore(cluster: &mut Cluster, index: usize, count: usize, kvutl: &Path) -> R
         founders(cluster, count)
     );
     printed::succeed(&mut printed::shell(&line)?)?;
-    cluster.spawn(index)
+    Ok(())
 }
 
 async fn force(cluster: &mut Cluster, index: usize) -> Result<()> {
@@ -160,6 +165,26 @@ async fn an_old_joiner_neither_leads_nor_repairs_a_restored_cluster() -> Result<
 #[ignore = "needs KVD_RELEASED"]
 async fn an_old_joiner_of_the_last_release_neither_leads_nor_repairs_it() -> Result<()> {
     restore_beside_an_old_joiner(Some(&released("kvd")?)).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_old_joiner_does_not_repair_a_store_that_is_lost_before_its_first_start() -> Result<()> {
+    let mut cluster = found(3, 3).await?;
+    remove(&mut cluster, 0, 2).await?;
+    fs::remove_dir_all(cluster.members[2].data_dir())?;
+    join(&mut cluster, 0, 2).await?;
+    save_and_spoil(&cluster).await?;
+    cluster.members[2].terminate(DEADLINE).await?;
+    kill_all(&mut cluster)?;
+
+    cluster.spawn(2)?;
+    wait::until("the old member", DEADLINE, || cluster.members[2].status()).await?;
+    restore_data(&cluster, 0, 3, &binary("kvutl")?)?;
+    fs::remove_dir_all(cluster.members[0].data_dir().join("member/store"))?;
+    cluster.spawn(0)?;
+    cluster.members[0].wait_log("the store is not repaired", DEADLINE).await?;
+    restore(&mut cluster, 1, 3, &binary("kvutl")?)?;
+    check_good(&cluster.members[..2]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -252,6 +277,15 @@ async fn a_cluster_that_the_last_release_has_recovered_can_be_upgraded() -> Resu
     }
     check_good(&cluster.members[..3]).await?;
     roll(&mut cluster, &[0, 1, 2], None).await?;
+
+    // This joiner inherits no incarnation, and then forms the quorum with the founder that has one.
+    cluster.move_leader(0).await?;
+    remove(&mut cluster, 0, 1).await?;
+    fs::remove_dir_all(cluster.members[1].data_dir())?;
+    cluster.members[1].set_program(None);
+    join(&mut cluster, 0, 1).await?;
+    cluster.members[0].kill()?;
+    check_good(&cluster.members[1..3]).await?;
 
     kill_all(&mut cluster)?;
     cluster.members[0].set_program(Some(&last_release));

@@ -57,13 +57,13 @@ pub(crate) fn run(args: &FromBackup, out: &mut dyn Write) -> Outcome {
         None => to_directory(&args.member)?,
     };
     print(&history.name, newest, &restored, out)?;
-    if args.to_file.is_none() && may_have_old_token(&args.member) {
+    let has_others = cluster(&args.member.initial_cluster)?.len() > 1;
+    if has_others && args.to_file.is_none() && may_have_old_token(&args.member) {
         warn_of_old_ids(&args.member);
     }
     if let Some(file) = &args.to_file {
         tracing::info!(file = %file.display(), "saved a snapshot: restore it with `kvutl snapshot restore`");
     }
-    let has_others = cluster(&args.member.initial_cluster)?.len() > 1;
     if has_others && args.to_file.is_none() && args.log_index.is_none() {
         // Leases and users change without a new revision.
         let Restored { revision, index, .. } = restored;

@@ -11,7 +11,7 @@ use kvd_base::escape::shell_word;
 use kvd_base::urls;
 use kvd_state::datadir::snapshot;
 
-use crate::args::{Bump, DEFAULT_URL, NewMember, Restore};
+use crate::args::{Bump, NewMember, Restore};
 use crate::failure::{BAD_ARGS, Failure, Outcome};
 
 type Cluster = BTreeMap<String, Vec<String>>;
@@ -24,6 +24,10 @@ pub(crate) fn run(file: &Path, args: &Restore) -> Outcome {
     };
     restore.run()?;
     tracing::info!(data_dir = %restore.data_dir.display(), "restored snapshot");
+    // A single member gets a random incarnation, so its token does not matter.
+    if restore.initial_cluster.len() == 1 {
+        return Ok(());
+    }
     // The restore does not need the member list, so damage in it must not fail the command.
     let reuses_ids = restore.reuses_member_ids().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the snapshot's member list");
@@ -35,13 +39,11 @@ pub(crate) fn run(file: &Path, args: &Restore) -> Outcome {
     Ok(())
 }
 
-/// Returns true if the token has no suffix that marks it as made for this restore. A member with the default
-/// name and URL is exempt, because it serves to inspect a backup and replaces no cluster.
+/// Returns true if the token has no suffix that marks it as made for this restore.
 pub(super) fn may_have_old_token(member: &NewMember) -> bool {
     // A member's advice prints the placeholder SUFFIX, which may have been pasted unchanged.
     let suffix = member.initial_cluster_token.split_once('#').map(|(_, suffix)| suffix);
-    let has_suffix = !matches!(suffix, None | Some("" | "SUFFIX"));
-    !has_suffix && member.initial_cluster != format!("default={DEFAULT_URL}")
+    matches!(suffix, None | Some("" | "SUFFIX"))
 }
 
 /// Warns that the members of an earlier restore may be able to reach this one, and suggests a token.

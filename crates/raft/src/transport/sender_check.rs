@@ -100,7 +100,7 @@ fn check_history(
     if (context.options.is_removed)(from) {
         return Err(peer_removed());
     }
-    // Needed for 0.11.0, which sends no incarnation.
+    // Needed for 0.11.0, which sends no incarnation. Nor does a joiner that has inherited none.
     let is_stranger = ours.is_recovered() && theirs.incarnation.is_none() && !knows(context, from);
     if is_stranger || ours.differs_from(&theirs) {
         return Err(refuse(context, &Refusal::OtherOrigin { from }));
@@ -164,9 +164,10 @@ pub(crate) fn advise_on_refusal(context: &NodeContext, peer: MemberId, refusal: 
         return;
     }
     let advice = if is_stranger {
-        "the peer is not a member of this member's cluster. If it is left from before a restore or \
-         --force-new-cluster, stop it, and move its data aside before you add it again. Keep that data, \
-         because it may hold writes that this cluster lacks"
+        "as far as this member knows, the peer is not a member of this member's cluster. If it was added \
+         while this member was away, replace neither: upgrade the peer, or move the leadership away from \
+         it. If it is left from before a restore or --force-new-cluster, stop it, and move its data \
+         aside before you add it again. Keep that data, because it may hold writes that this cluster lacks"
             .to_owned()
     } else if has_leader {
         format!(

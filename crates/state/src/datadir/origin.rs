@@ -60,8 +60,8 @@ pub async fn resolve(
 }
 
 /// Hashes a freshly restored store, which is at `position`, into `member/origin` and into its incarnation.
-/// Members can then check that they were all restored from the same data.
-pub(super) fn record(member_dir: &Path, engine: EngineKind, position: Position) -> Result<()> {
+/// Members can then check that they were all restored from the same data. Returns the hash.
+pub(super) fn record(member_dir: &Path, engine: EngineKind, position: Position) -> Result<u64> {
     let options = Options { engine, ..Options::default() };
     let (store, mut writer) = kvd_mvcc::open(&member_dir.join("store"), options)?;
     let origin = hash(&store).and_then(|origin| {
@@ -73,7 +73,8 @@ pub(super) fn record(member_dir: &Path, engine: EngineKind, position: Position) 
     });
     drop(writer);
     store.close();
-    write(member_dir, origin?)
+    let origin = origin?;
+    write(member_dir, origin).map(|()| origin)
 }
 
 fn write(member_dir: &Path, origin: u64) -> Result<()> {

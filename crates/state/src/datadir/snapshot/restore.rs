@@ -18,7 +18,7 @@ use crate::auth::{ENABLED, unlock_tables};
 use crate::datadir::directories;
 use crate::datadir::identity;
 use crate::datadir::log_location;
-use crate::datadir::{forced, origin, recovered};
+use crate::datadir::{forced, origin, recovered, spare};
 use crate::error::{Error, Result};
 
 /// Size of the storage engine's cache during a restore.
@@ -188,15 +188,20 @@ impl Restore {
         let position = store_position(position);
         let mut entries: Entries = members.iter().map(member_entry).collect();
         // Several members are restored separately and must agree, so they use a hash of the data instead.
-        if members.len() == 1 {
-            entries.push(restored_entry(recovered::draw_number()?));
-        }
+        let drawn = (members.len() == 1).then(recovered::draw_number).transpose()?;
+        entries.extend(drawn.map(restored_entry));
         let store_dir = member_dir.join("store");
         import.run(source, &store_dir, entries, position.clone())?;
         finish(&store_dir, &position)?;
-        if members.len() > 1 {
-            origin::record(&member_dir, self.engine, position)?;
-        }
+        let restored = match drawn {
+            Some(number) => number,
+            None => origin::record(&member_dir, self.engine, position)?,
+        };
+        // Without this copy, an old member could repair a store that is damaged before the first start.
+        let others = members.iter().filter(|member| member.id != own_identity.member_id);
+        let peers = others.map(|it| spare::Peer { id: it.id.0, urls: it.peer_urls.clone() });
+        let incarnation = kvd_raft::Incarnation { restored, forced: 0 };
+        spare::update(&member_dir, peers.collect(), Some(incarnation))?;
         recovered::record(&member_dir)?;
         forced::arm(&member_dir)?;
         log_location::record(&member_dir, self.wal_dir.as_deref())?;
