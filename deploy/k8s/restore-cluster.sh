@@ -87,7 +87,8 @@ fi
 # shellcheck disable=SC2016 # for the pod's shell
 kube exec "$planner" --container etcd -- sh -c '
   setting() { grep -s "^$1:" /run/kvd/kvd.yaml | sed "s/^[^:]*://; s/ #.*//" | xargs; }
-  exec kvd --restore-dry-run --backup-key-file="$(setting backup-key-file)" --backup-to="$(setting backup-to)" "$@"
+  exec kvd --restore-dry-run --backup-key-file="$(setting backup-key-file)" --backup-to="$(setting backup-to)" \
+    --backup-owner="$(setting backup-owner)" "$@"
 ' sh --restore-from="$url" ${flags[@]+"${flags[@]}"} || fail "$url cannot be restored as asked. Nothing was deleted"
 
 kube create configmap "$set-restore" --from-literal="RESTORE=restore-from: '$url'$choices" --dry-run=client --output yaml |

@@ -45,6 +45,8 @@ pub struct Recovery {
     pub choice: String,
     /// The destination of the new cluster's backup.
     pub backup_to: Option<Location>,
+    /// The label of the new cluster's backup.
+    pub backup_owner: Option<String>,
     /// True if all members have reported empty disks.
     pub all_are_empty: bool,
     /// True if the member was started with `--follow` to copy another cluster.
@@ -234,6 +236,8 @@ impl Recovery {
                 );
             }
         }
+        let mut highest_revision = highest_revision_of(&histories);
+        self.forget_other_owners(&repository, &history.name, &mut histories).await?;
         // Also read the histories at `--backup-to`. If they show a cluster that was already restored with
         // these flags, restoring again would discard its writes.
         if let Some(to) = self.backup_to.as_ref().filter(|to| **to != self.from) {
@@ -248,9 +252,32 @@ impl Recovery {
         }
         succession::refuse_leftover(&histories, &history.name, &self.choice)?;
         succession::refuse_unreadable(&histories, &history.name, &self.choice)?;
-        let highest_revision = histories.iter().map(|history| history.revision).max();
-        Ok((history, highest_revision.unwrap_or(0)))
+        highest_revision = highest_revision.max(highest_revision_of(&histories));
+        Ok((history, highest_revision))
     }
+
+    /// If the `chosen` history belongs to this cluster's owner, removes those that do not. They come from
+    /// copies or unrelated clusters, which must not stop an owner from restoring its own backup.
+    async fn forget_other_owners(
+        &self,
+        repository: &Repository,
+        chosen: &str,
+        histories: &mut Vec<Summary>,
+    ) -> Result<()> {
+        let Some(owner) = &self.backup_owner else {
+            return Ok(());
+        };
+        let owners = repository.owners().await?;
+        let is_own = |history: &str| owners.get(history).map(|labels| labels.contains(owner));
+        if is_own(chosen) == Some(true) {
+            histories.retain(|history| is_own(&history.name) != Some(false));
+        }
+        Ok(())
+    }
+}
+
+fn highest_revision_of(histories: &[Summary]) -> i64 {
+    histories.iter().map(|history| history.revision).max().unwrap_or(0)
 }
 
 fn make_absolute(path: &Path) -> Result<PathBuf> {

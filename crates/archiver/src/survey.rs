@@ -102,8 +102,8 @@ impl Backup {
                 NAME,
                 "a clone of this cluster is writing to the same backup, or did so just before this \
                  cluster's disks were rolled back",
-                "Give the clone a different --backup-to or --backup-owner. A restore will require \
-                 --branch: `kvctl backup status` shows this cluster's branch.",
+                "Give the clone a different --backup-to. A restore will require --branch: `kvctl \
+                 backup status` shows this cluster's branch.",
             );
         }
         let obstacle = if audit.has_forked {

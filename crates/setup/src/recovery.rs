@@ -77,7 +77,8 @@ pub(crate) fn check_restorer(
     anyhow::bail!(
         "--restore-from: only one member may restore, and that is {first:?}, whose name sorts first in \
          --initial-cluster. Once it is running, run `kvctl member add {} --peer-urls={}`, and start this \
-         member with the printed --initial-cluster and with --initial-cluster-state=existing",
+         member with the printed --initial-cluster and with --initial-cluster-state=existing. If \
+         {first:?} is gone for good, remove it from --initial-cluster on all members",
         shell_word(name),
         shell_word(members.get(name).map(|urls| urls.join(",")).unwrap_or_default())
     )

@@ -46,6 +46,7 @@ impl Run {
             branch: None,
             choice: String::new(),
             backup_to: None,
+            backup_owner: None,
             all_are_empty: false,
             follows: false,
             bump_revision: 0,

@@ -127,6 +127,7 @@ pub(super) fn recovery(flags: &FlagReader<'_>, member: &Config) -> Result<Option
         choice: Vec::from_iter(chosen_options).join(" "),
         // An invalid `--backup-to` can be ignored here, because the function `read` reports it.
         backup_to: flags.non_empty("backup-to").and_then(|url| Location::parse(&url).ok()),
+        backup_owner: flags.non_empty("backup-owner"),
         all_are_empty: false,
         follows: !value::list(flags.assignments.get("follow")).is_empty(),
         from: Location::parse(&url)

@@ -282,7 +282,8 @@ pub fn refuse_leftover(histories: &[Summary], chosen: &str, choice: &str) -> Res
         "these --restore flags were already used once, and the restored cluster went on to revision \
          {revision} at {}. To restore that newer \
          state, replace all --restore flags with `--restore-from={destination} --restore-history={name}`. \
-         To discard its changes, choose the older state with {flags}--restore-at or --restore-revision",
+         If that cluster was only a drill, or to discard its changes, choose the older state with \
+         {flags}--restore-at or --restore-revision",
         time(*last_written)
     )).into())
 }

@@ -117,6 +117,36 @@ async fn a_drill_neither_deletes_nor_replaces_the_history_of_a_stopped_cluster()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_flags_of_a_restore_are_used_up_only_by_a_cluster_that_may_be_its_successor()
+-> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut production = start(&bucket, &["--backup-owner=production"]).await?;
+    let history = back_up(&production.members[0], "production").await?;
+    production.members[0].kill()?;
+    let flags = ["--restore-from", URL, "--restore-history", &history];
+    let mut copy = prepare(&bucket, &[&flags[..], &["--backup-owner=staging"]].concat())?;
+    copy.start_all().await?;
+    back_up(&copy.members[0], "copy").await?;
+    copy.members[0].kill()?;
+    let is_refused = |owner: &str| {
+        let line = format!("kvd --restore-dry-run --backup-owner={owner} {}", flags.join(" "));
+        let output = printed::shell(&line)?.envs(bucket.variables()).output()?;
+        let is_refused = String::from_utf8_lossy(&output.stderr).contains("already used once");
+        ensure!(output.status.success() != is_refused, "{output:?}");
+        Ok(is_refused)
+    };
+    ensure!(!is_refused("production")?);
+    ensure!(is_refused("staging")? && is_refused("third")? && is_refused("")?);
+
+    production.members[0].add_arguments(&flags);
+    replace_disk(&mut production, None).await?;
+    ensure!(value(&production.members[0])? == "production");
+    back_up(&production.members[0], "successor").await?;
+    ensure!(is_refused("production")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_clone_with_another_owner_starts_its_own_history() -> Result<()> {
     let bucket = Bucket::start().await?;
     let mut production = prepare_automatic(&bucket, "production")?;
@@ -248,6 +278,12 @@ async fn the_status_fails_without_a_backup_but_not_before_the_first_upload() -> 
     };
     ensure!(codes(&cluster.members[0])? == [Some(1); 2]);
     cluster.members[0].put("a", (0..200_000).map(|_| rand::random()).collect::<Vec<u8>>()).await?;
+    cluster.members[0].terminate(DEADLINE).await?;
+    let missing = format!("--backup-to=file://{}/missing", cluster.folder().display());
+    cluster.members[0].add_arguments(&[&missing]);
+    cluster.start_all().await?;
+    wait_status(&cluster.members[0], |status| !status["failure"].is_null()).await?;
+    ensure!(codes(&cluster.members[0])? == [Some(1); 2]);
     cluster.members[0].terminate(DEADLINE).await?;
     // At this rate, the first full backup takes minutes.
     cluster.members[0].add_arguments(&["--backup-to", URL, "--backup-rate-limit=1000"]);

@@ -75,13 +75,16 @@ pub(crate) async fn backup(
     Ok(())
 }
 
-/// Returns true if the newest upload cannot be restored, or a verification has failed and no audit has passed
-/// since.
+/// Returns true if the first upload has failed, the newest one cannot be restored, or a verification has
+/// failed and no audit has passed since.
 fn is_broken(status: &BackupReport) -> bool {
+    if status.newest.is_none() {
+        return status.failure.is_some() && !status.waits_for_take_over;
+    }
     let has_failed_verification = status.verification.as_ref().is_some_and(|last| !last.ok);
     let is_suspect =
         status.problem.is_some() || has_failed_verification && status.is_checked != Some(true);
-    is_suspect && status.newest.is_some() && !status.is_complete && !status.waits_for_take_over
+    is_suspect && !status.is_complete && !status.waits_for_take_over
 }
 
 /// Returns the label and text of each output line. `now` is in seconds since 1970.
