@@ -29,6 +29,8 @@ use crate::tasks;
 
 /// Pause between attempts to write this member's name and client URLs to the log.
 const PUBLISH_RETRY: Duration = Duration::from_millis(200);
+/// How long a member that seems to be alone may take to elect itself and apply its log.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum time between warnings that the member cannot reach a quorum at startup.
 const WAITING_LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Time limit for handing leadership over while stopping.
@@ -43,6 +45,12 @@ pub struct Server {
     member: Arc<MemberContext>,
     features: Arc<Features>,
     supervisor: Arc<Supervisor>,
+}
+
+fn refuse_separate_cluster(member: &MemberContext) -> Result<()> {
+    let members = apply::members(&member.store)?;
+    identity::refuse_separate_cluster(&member.config, member.member_id, &members)?;
+    Ok(())
 }
 
 impl Server {
@@ -80,6 +88,12 @@ impl Server {
             member.reporters.add(&supervisor);
             let monitor = Monitor::new(Arc::clone(&member));
             member.reporters.add(&monitor);
+            // Refuse before the backup or a port sees the data, unless the log has to wait for other members.
+            if refuse_separate_cluster(&member).is_err()
+                && let Ok(Ok(_)) = tokio::time::timeout(REPLAY_TIMEOUT, member.read_barrier()).await
+            {
+                refuse_separate_cluster(&member)?;
+            }
             check_at_start(&member).await?;
             tasks::start(&supervisor, &features, &monitor);
             Ok(Server { member, features, supervisor })
@@ -181,6 +195,7 @@ impl Server {
         let member = &self.member;
         let config = &self.member.config;
         identity::check_place(config, member.member_id, &apply::members(&member.store)?)?;
+        refuse_separate_cluster(member)?;
         if !apply::has_started(&member.store, member.member_id) {
             // From now on, the peers take an empty log for a lost disk, so a power cut must not empty it.
             member.node.sync_log().await?;

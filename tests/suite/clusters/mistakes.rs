@@ -80,7 +80,8 @@ async fn the_data_of_a_local_member_is_refused_for_a_larger_cluster() -> Result<
     first.start(&format!("m0={}", first.peer_url()))?;
     first.wait_ready(LONG_DEADLINE).await?;
     printed::at(first, printed::command(&refusals[0], "kvctl member update")?)?;
-    first.terminate(LONG_DEADLINE).await?;
+    // After a crash, only the log has the new URL.
+    first.kill()?;
     first.start(&list)?;
     let add = format!("kvctl member add m1 --peer-urls={}", second.peer_url());
     wait_for(first, &add, "added to cluster").await?;

@@ -301,13 +301,8 @@ pub fn refuse_removed(config: &Config) -> Result<()> {
 }
 
 /// Fails if the configured name and peer URLs belong to a different member than the data does, which suggests
-/// a wrong `--data-dir`, or if the data of a local cluster of one was left in place for a larger cluster.
+/// a wrong `--data-dir`.
 pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) -> Result<()> {
-    if let [only] = members
-        && MemberId(only.id) == own_id
-    {
-        refuse_separate_cluster(config, only)?;
-    }
     let record = members.iter().find(|member| MemberId(member.id) == own_id);
     let here = members.iter().find(|member| {
         member.name == config.name && sorted(&member.peer_ur_ls) == sorted(&config.peer_urls)
@@ -332,36 +327,65 @@ pub fn check_place(config: &Config, own_id: MemberId, members: &[MemberRecord]) 
     }
 }
 
-/// Fails if the cluster's `only` member has loopback peer URLs, while the settings give it another URL and
-/// list other members. Each of those would serve a store of its own.
+/// Fails if this is the only member and has loopback peer URLs, while the settings give it another URL, and
+/// list other members or leave them to autopilot. Each of those would serve a store of its own.
+///
+/// The result counts only once the log is applied, because after a crash `members` may be outdated.
 ///
 /// Differs from etcd, which ignores the settings.
-fn refuse_separate_cluster(config: &Config, only: &MemberRecord) -> Result<()> {
+pub fn refuse_separate_cluster(
+    config: &Config,
+    own_id: MemberId,
+    members: &[MemberRecord],
+) -> Result<()> {
+    let [only] = members else { return Ok(()) };
+    let is_local = |urls: &[String]| urls.iter().all(|url| is_loopback(url));
     let recorded_urls = &only.peer_ur_ls;
+    // The operator may have changed the list, but not --initial-advertise-peer-urls.
+    let new_urls = match config.initial_cluster.get(&config.name) {
+        Some(listed) if is_local(&config.peer_urls) && !is_local(listed) => listed,
+        _ => &config.peer_urls,
+    };
+    if MemberId(only.id) != own_id
+        || config.force_new_cluster
+        || !is_local(recorded_urls)
+        || new_urls.iter().all(|url| recorded_urls.contains(url))
+    {
+        return Ok(());
+    }
     let is_own_url = |url: &String| recorded_urls.contains(url) || config.peer_urls.contains(url);
     let others: Vec<&str> = (config.initial_cluster.iter())
         .filter(|(name, urls)| **name != config.name && !urls.iter().any(is_own_url))
         .map(|(name, _)| name.as_str())
         .collect();
-    if others.is_empty()
-        || config.force_new_cluster
-        || !recorded_urls.iter().all(|url| is_loopback(url))
-        || config.peer_urls.iter().all(|url| recorded_urls.contains(url))
-    {
+    let [recorded, new] = [recorded_urls, new_urls].map(|urls| urls.join(","));
+    let update = format!("`kvctl member update {:x} --peer-urls={}`", only.id, shell_word(&new));
+    let (cause, remedy) = if !others.is_empty() {
+        (
+            format!("--initial-cluster also lists {}", others.join(", ")),
+            format!(
+                "list only this member in --initial-cluster, start it, run {update}, and add the others \
+                 with `kvctl member add`"
+            ),
+        )
+    } else if config.rejoins_by_itself && !is_local(new_urls) {
+        (
+            format!("autopilot is to form a cluster at {new}"),
+            format!(
+                "start it with --initial-advertise-peer-urls={recorded}, run {update}, and restart it with \
+                 the new URL"
+            ),
+        )
+    } else {
         return Ok(());
-    }
+    };
     let wal: String = config.wal_dir.iter().map(|dir| format!(" and {}", dir.display())).collect();
     let what = format!(
-        "this is the data of a cluster of one at {}, but --initial-cluster also lists {}, so the members \
-         would serve separate stores. To start this member without its data, move {}{wal} away. To keep \
-         the data, list only this member in --initial-cluster, start it, run `kvctl member update {:x} \
-         --peer-urls={}`, and add the others with `kvctl member add`. If several members have data that \
-         you need, see docs/runbooks.md#the-members-form-separate-clusters",
-        recorded_urls.join(","),
-        others.join(", "),
+        "this is the data of a cluster of one at {recorded}, but {cause}, so the members would serve \
+         separate stores. To start this member without its data, move {}{wal} away. To keep the data, \
+         {remedy}. If several members have data that you need, see \
+         docs/runbooks.md#the-members-form-separate-clusters",
         config.member_dir().display(),
-        only.id,
-        shell_word(config.peer_urls.join(","))
     );
     Err(StartError::Identity { path: path(config), what }.into())
 }
