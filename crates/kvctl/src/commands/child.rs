@@ -163,7 +163,8 @@ fn is_ignored(signal: Signal) -> bool {
     shell.is_ok_and(|output| output.status.success())
 }
 
-fn listen_for_signal(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
+/// Catches `signal` for the rest of the process's life, even if the listener is dropped.
+pub(crate) fn listen_for_signal(signal: Signal) -> Result<(Signal, unix::Signal), Failure> {
     let listener = unix::signal(SignalKind::from_raw(signal.as_raw()))
         .map_err(|err| Failure::error(format!("cannot install signal handlers: {err}")))?;
     Ok((signal, listener))

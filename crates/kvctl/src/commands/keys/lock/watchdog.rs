@@ -19,7 +19,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use super::process_tree::{Process, find_descendants, running_processes};
 use crate::commands::build_runtime;
-use crate::commands::child::SignalListener;
+use crate::commands::child::listen_for_signal;
 use crate::commands::outage::notify;
 
 /// The watchdog's `argv[0]`. It lacks `kvctl`, so that killing kvctl by name spares the watchdog.
@@ -62,8 +62,10 @@ impl Watchdog {
 pub(crate) fn run_watchdog_if_requested() -> Option<ExitCode> {
     let mut words = env::args_os();
     let marker = if words.next()? == PROGRAM_NAME { words.next()? } else { return None };
-    // A supervisor sends SIGTERM to all processes of a service, and perhaps SIGKILL to kvctl alone.
-    let ignoring = build_runtime(1).and_then(|it| it.block_on(async { SignalListener::new() }));
+    // A supervisor or an outer `kvctl lock` signals all processes, and then perhaps kills kvctl alone.
+    let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
+    let ignore = async { signals.into_iter().try_for_each(|it| listen_for_signal(it).map(drop)) };
+    let ignoring = build_runtime(1).and_then(|runtime| runtime.block_on(ignore));
     if let Err(failure) = &ignoring {
         notify(&format!("Warning: the lock's watchdog: {}", failure.message));
     }
