@@ -76,6 +76,7 @@ async fn a_browser_is_refused_under_a_name_that_suggests_dns_rebinding() -> Resu
           expect 200 /version $browser -HHost:$host:$port
         done
         expect 200 /version $browser -HHost:proxy.example
+        expect 200 /version -A 'Mozilla/5.0 (Linux; en-US) PowerShell/7.4.1' -HHost:a.example:$port
         expect 200 /version -HHost:a.example:$port";
     run(&["--advertise-client-urls=http://Own.example:2379"], script).await?;
     run(&["--host-whitelist=*"], "expect 200 /version $browser -HHost:a.example:$port").await

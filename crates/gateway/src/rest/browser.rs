@@ -69,12 +69,13 @@ pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -
 }
 
 /// Recognises a browser by its user agent too, because it sends no `Sec-Fetch-Site` over plain HTTP, and may
-/// omit it from a WebSocket handshake. A page cannot forge the user agent of a handshake.
+/// omit it from a WebSocket handshake. A page cannot forge the user agent of a handshake. PowerShell's
+/// begins like a browser's.
 pub(crate) fn is_from_browser(request: &Request) -> bool {
     let headers = request.headers();
-    let agent = headers.get(header::USER_AGENT);
+    let agent = headers.get(header::USER_AGENT).map(|it| String::from_utf8_lossy(it.as_bytes()));
     headers.contains_key(FETCH_SITE)
-        || agent.is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"))
+        || agent.is_some_and(|it| it.starts_with("Mozilla/") && !it.contains("PowerShell/"))
 }
 
 /// Returns true if the request lacks `Sec-Fetch-Site`, and CORS alone keeps a foreign page from misusing it:
