@@ -58,6 +58,8 @@ pub struct Config {
     /// If true, a member whose data turns out to be an old copy, such as a restored disk image, moves the
     /// data aside at its next start and rejoins the cluster without an operator.
     pub rejoins_by_itself: bool,
+    /// True if autopilot is to found a cluster of several members.
+    pub expects_peers: bool,
     /// Whether to start a new single-member cluster from the existing data, dropping all other members.
     pub force_new_cluster: bool,
     /// How much to raise the revision when `force_new_cluster` takes effect.

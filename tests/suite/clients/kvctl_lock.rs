@@ -267,7 +267,12 @@ async fn the_processes_of_a_killed_holder_end_before_its_lease() -> Result<()> {
     let script = format!("({JOB}) & echo $! >daemon");
     let mut holder = hold(&cluster, "10m", &script).await?;
     ensure!(holder.wait_exit(DEADLINE).await?.success() && is_running(&cluster, "daemon")?);
-    Ok(fs::write(cluster.folder().join("done"), "")?)
+    fs::write(cluster.folder().join("done"), "")?;
+    wait::until("the daemon's exit", DEADLINE, || async {
+        ensure!(!is_running(&cluster, "daemon")?);
+        Ok(())
+    })
+    .await
 }
 
 #[tokio::test]

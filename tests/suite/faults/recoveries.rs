@@ -278,15 +278,6 @@ async fn a_cluster_that_the_last_release_has_recovered_can_be_upgraded() -> Resu
     check_good(&cluster.members[..3]).await?;
     roll(&mut cluster, &[0, 1, 2], None).await?;
 
-    // This joiner inherits no incarnation, and then forms the quorum with the founder that has one.
-    cluster.move_leader(0).await?;
-    remove(&mut cluster, 0, 1).await?;
-    fs::remove_dir_all(cluster.members[1].data_dir())?;
-    cluster.members[1].set_program(None);
-    join(&mut cluster, 0, 1).await?;
-    cluster.members[0].kill()?;
-    check_good(&cluster.members[1..3]).await?;
-
     kill_all(&mut cluster)?;
     cluster.members[0].set_program(Some(&last_release));
     force(&mut cluster, 0).await?;

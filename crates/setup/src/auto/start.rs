@@ -80,6 +80,7 @@ pub async fn resolve_identity(
             founders.map(|founder| (founder.name.clone(), founder.peer_urls.clone())).collect();
     }
     config.rejoins_by_itself = true;
+    config.expects_peers = auto.expect > 1;
     Ok(autopilot::Settings {
         desired: desired_count_source,
         nonce: disk.nonce(),

@@ -46,6 +46,7 @@ pub(super) fn config(flags: &FlagReader<'_>, gates: &FeatureGates) -> Result<Con
         learners_max: usize::try_from(flags.int("max-learners")).unwrap_or(0),
         join: None,
         rejoins_by_itself: false,
+        expects_peers: false,
         force_new_cluster: flags.bool("force-new-cluster"),
         force_bump_revision: flags.uint("force-bump-revision"),
         heartbeat_interval,

@@ -368,7 +368,7 @@ pub fn refuse_separate_cluster(
                  with `kvctl member add`"
             ),
         )
-    } else if config.rejoins_by_itself && !is_local(new_urls) {
+    } else if config.expects_peers && !is_local(new_urls) {
         (
             format!("autopilot is to form a cluster at {new}"),
             format!(
@@ -563,6 +563,7 @@ pub(crate) mod tests {
             learners_max: limits::LEARNERS_MAX,
             join: None,
             rejoins_by_itself: false,
+            expects_peers: false,
             force_new_cluster: false,
             force_bump_revision: 0,
             heartbeat_interval: Duration::from_millis(100),

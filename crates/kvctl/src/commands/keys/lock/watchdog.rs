@@ -63,7 +63,15 @@ pub(crate) fn run_watchdog_if_requested() -> Option<ExitCode> {
     let mut words = env::args_os();
     let marker = if words.next()? == PROGRAM_NAME { words.next()? } else { return None };
     // A supervisor or an outer `kvctl lock` signals all processes, and then perhaps kills kvctl alone.
-    let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
+    let signals = [
+        Signal::TERM,
+        Signal::INT,
+        Signal::HUP,
+        Signal::QUIT,
+        Signal::USR1,
+        Signal::USR2,
+        Signal::ALARM,
+    ];
     let ignore = async { signals.into_iter().try_for_each(|it| listen_for_signal(it).map(drop)) };
     let ignoring = build_runtime(1).and_then(|runtime| runtime.block_on(ignore));
     if let Err(failure) = &ignoring {
