@@ -100,7 +100,7 @@ fn check_history(
     if (context.options.is_removed)(from) {
         return Err(peer_removed());
     }
-    // Needed for 0.11.0, which sends no incarnation. Nor does a joiner that has inherited none.
+    // Needed for 0.11.0, which sends no incarnation.
     let is_stranger = ours.is_recovered() && theirs.incarnation.is_none() && !knows(context, from);
     if is_stranger || ours.differs_from(&theirs) {
         return Err(refuse(context, &Refusal::OtherOrigin { from }));
