@@ -253,6 +253,7 @@ impl Machine {
             learners_max: limits::LEARNERS_MAX,
             join: self.join.clone(),
             rejoins_by_itself: false,
+            expects_peers: false,
             force_new_cluster: self.forces_new_cluster,
             force_bump_revision: 0,
             heartbeat_interval: settings.timers.heartbeat,
