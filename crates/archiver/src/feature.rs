@@ -21,7 +21,7 @@ pub struct Settings {
     pub repository: Repository,
     /// The installation's name (`--backup-owner`), with which its histories are labelled.
     pub owner: Option<String>,
-    /// What the member does after the loss of all disks.
+    /// Decides whether the member restores the backup after the loss of all disks.
     pub auto_restore: AutoRestore,
     /// The longest time that a change should take to reach the backup.
     pub interval: Duration,

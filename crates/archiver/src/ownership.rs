@@ -16,7 +16,7 @@ use kvd_state::error::{Error, Result};
 use crate::feature::Backup;
 use crate::uploader::Uploader;
 
-/// Whether a history is foreign, according to the last listing of its labels.
+/// The result of the last listing of a history's labels.
 pub(crate) struct Ownership {
     history: String,
     is_foreign: bool,

@@ -20,7 +20,7 @@ use crate::uploader::Uploader;
 const NEW_DESTINATION_ADVICE: &str = "set a new, empty --backup-to on all members, and restart them one at \
     a time. The old destination keeps its backups";
 
-/// What the destination contains besides the cluster's history.
+/// Describes the destination's contents besides the cluster's history.
 #[derive(Clone)]
 pub(crate) struct Survey {
     history: String,

@@ -10,7 +10,7 @@ use crate::error::Result;
 use crate::repository::Repository;
 use crate::restore::planner::{Planner, RestorableRange};
 
-/// What the listing of a history shows. It needs no encryption key.
+/// A summary of a history from its listing alone, which needs no encryption key.
 #[derive(Clone, Debug)]
 pub struct Overview {
     /// The name of the history.

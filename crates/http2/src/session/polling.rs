@@ -13,7 +13,7 @@ use crate::stream::StreamPollOutcome;
 /// Number of stream polls before the connection yields to the thread's other connections.
 const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
 
-/// Whether a poll has left the connection's buffers within the memory budget.
+/// The state of the connection's buffers after a poll, relative to the memory budget.
 #[derive(PartialEq, Eq)]
 enum Buffers {
     Fit,

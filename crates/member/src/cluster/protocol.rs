@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::members;
 use crate::replica::context::MemberContext;
 
-/// How often a member checks whether it can raise the protocol level without an operator.
+/// Time between checks of whether a member can raise the protocol level without an operator.
 const RAISE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a follower that reaches all members leaves it to the leader to raise the protocol level.
 const LEADER_GRACE: Duration = Duration::from_secs(1);

@@ -40,7 +40,7 @@ struct Needs {
     dropped: u64,
     /// Memory for the ranges that are read as a whole before they are sent.
     held: u64,
-    /// True if a range is sorted or filtered.
+    /// True if such a range is more than a list of keys in key order.
     has_whole_list: bool,
 }
 
