@@ -13,6 +13,8 @@ use crate::directory::{self, NameSync, PART};
 
 const MARKER: &str = ".kvd-";
 const RANDOM_DIGITS: usize = 16;
+/// The longest name that leaves room for the suffix, where a file system allows 255 bytes.
+const NAME_BYTES_MAX: usize = 255 - MARKER.len() - RANDOM_DIGITS - PART.len();
 
 /// An incomplete file that only its owner may read. Dropping it removes it.
 #[derive(Debug)]
@@ -33,6 +35,9 @@ impl PartFile {
         }
         loop {
             let mut part = path.to_owned();
+            if path.file_name().is_some_and(|name| name.len() > NAME_BYTES_MAX) {
+                part.set_file_name("file");
+            }
             let random = RandomState::new().hash_one(std::process::id());
             part.as_mut_os_string().push(format!("{MARKER}{random:0RANDOM_DIGITS$x}{PART}"));
             let file = File::options().write(true).create_new(true).mode(0o600).open(&part)?;

@@ -61,6 +61,10 @@ async fn overlapping_saves_both_succeed_and_remove_only_the_files_of_killed_jobs
     shell.expect("kvutl snapshot status s.db -w json", 0, &format!("\"revision\":{revision},"))?;
     ensure!(part_files(&folder)?.is_empty());
 
+    // This name leaves no room for the suffix of a temporary file.
+    let long_name = "s".repeat(250);
+    shell.run(&format!("kvctl snapshot save {long_name} {flags} && test -s {long_name}"))?;
+
     // kvutl writes through a link, so it refuses a file that another job has locked.
     let target = File::open(folder.join("s.db"))?;
     target.lock()?;
