@@ -118,7 +118,7 @@ mod tests {
             for bucket in [b"key", b"new"] {
                 writer.bucket(bucket).unwrap();
                 for number in 0..100_u64 {
-                    writer.put(&number.to_be_bytes(), &[7; 40]).unwrap();
+                    writer.put(&number.to_be_bytes(), vec![7; 40].into()).unwrap();
                 }
             }
             let mut content = writer.finish().unwrap();

@@ -5,6 +5,8 @@
 
 use std::mem;
 
+use bytes::Bytes;
+
 use crate::error::{Error, Result};
 use crate::format::{
     BRANCH, BRANCH_ELEMENT, KEY_BYTES_MAX, LEAF, LEAF_ELEMENT, PAGE_BYTES, PAGE_HEADER, PageHeader,
@@ -44,7 +46,7 @@ impl Pages {
 struct Entry {
     key: Vec<u8>,
     /// A leaf's value. Empty in a branch, and if pages are only counted.
-    value: Vec<u8>,
+    value: Bytes,
     value_bytes: usize,
     flags: u32,
     /// A branch's child page.
@@ -159,7 +161,7 @@ impl Tree {
         &mut self,
         pages: &mut Pages,
         key: &[u8],
-        value: &[u8],
+        value: Bytes,
         value_bytes: usize,
         flags: u32,
     ) -> Result<()> {
@@ -173,8 +175,7 @@ impl Tree {
             return Err(Error::order());
         }
         self.last_key = Some(key.to_vec());
-        let entry =
-            Entry { key: key.to_vec(), value: value.to_vec(), value_bytes, flags, child: 0 };
+        let entry = Entry { key: key.to_vec(), value, value_bytes, flags, child: 0 };
         self.add(pages, 0, entry)
     }
 
@@ -201,7 +202,7 @@ impl Tree {
         let key = node.entries.first().map(|entry| entry.key.clone());
         let entry = Entry {
             key: key.unwrap_or_default(),
-            value: Vec::new(),
+            value: Bytes::new(),
             value_bytes: 0,
             flags: 0,
             child,

@@ -6,6 +6,8 @@
 
 use std::mem;
 
+use bytes::Bytes;
+
 use crate::error::{Error, Result};
 use crate::format::{
     BUCKET_HEADER, FREELIST, INLINE_BYTES_MAX, IS_BUCKET, META, Meta, PAGE_BYTES, PageHeader,
@@ -72,7 +74,7 @@ impl Planner {
     ///
     /// Fails if the key does not follow the previous one, a length is invalid, or no bucket was begun.
     pub fn put(&mut self, key: &[u8], value_bytes: usize) -> Result<()> {
-        self.0.put(key, &[], value_bytes)
+        self.0.put(key, Bytes::new(), value_bytes)
     }
 
     /// Returns the layout.
@@ -102,8 +104,9 @@ impl Writer {
     }
 
     /// Adds a key-value pair to the current bucket.
-    pub fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
-        self.buckets.put(key, value, value.len())
+    pub fn put(&mut self, key: &[u8], value: Bytes) -> Result<()> {
+        let value_bytes = value.len();
+        self.buckets.put(key, value, value_bytes)
     }
 
     /// Returns the pages that were completed since the last call.
@@ -144,7 +147,7 @@ impl Buckets {
         Ok(())
     }
 
-    fn put(&mut self, key: &[u8], value: &[u8], value_bytes: usize) -> Result<()> {
+    fn put(&mut self, key: &[u8], value: Bytes, value_bytes: usize) -> Result<()> {
         let (_, tree) = self.current.as_mut().ok_or_else(Error::order)?;
         tree.push(&mut self.pages, key, value, value_bytes, 0)
     }
@@ -174,6 +177,6 @@ impl Buckets {
             Finished::Root(root) => root,
         };
         value[..8].copy_from_slice(&root.to_le_bytes());
-        self.root.push(&mut self.pages, &name, &value, value_bytes, IS_BUCKET)
+        self.root.push(&mut self.pages, &name, value.into(), value_bytes, IS_BUCKET)
     }
 }

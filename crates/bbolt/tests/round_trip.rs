@@ -24,7 +24,7 @@ fn write(buckets: &[(&[u8], Pairs)]) -> File {
     for (name, pairs) in buckets {
         writer.bucket(name).unwrap();
         for (key, value) in pairs {
-            writer.put(key, value).unwrap();
+            writer.put(key, value.clone().into()).unwrap();
             file.write_all(&writer.take_pages()).unwrap();
         }
     }
@@ -106,7 +106,7 @@ fn order_and_length_of_keys_are_checked() {
 fn content_that_differs_from_its_plan_is_refused() {
     let mut writer = Writer::new(Planner::default().finish().unwrap());
     writer.bucket(b"a").unwrap();
-    writer.put(b"k", &[0; 5_000]).unwrap();
+    writer.put(b"k", vec![0; 5_000].into()).unwrap();
     let error = writer.finish().unwrap_err().to_string();
     assert!(error.contains("changed while"), "{error}");
 }

@@ -10,7 +10,7 @@ use std::cell::Cell;
 use crate::error::{Error, Result};
 use crate::revision::Revision;
 use crate::storage::records::Records;
-use crate::storage::segments::{Segments, Source};
+use crate::storage::segments::{Record, Segments, Source};
 
 thread_local! {
     static IS_CACHED_ONLY: Cell<bool> = const { Cell::new(false) };
@@ -41,7 +41,7 @@ impl Records {
     pub(super) fn get_stored(
         &self,
         revisions: &[Revision],
-        mut each: impl FnMut(usize, &[u8]),
+        mut each: impl FnMut(usize, &Record<'_>),
     ) -> Result<()> {
         if revisions.is_empty() {
             return Ok(());
@@ -68,7 +68,7 @@ impl Records {
         &self,
         segments: &Segments,
         revisions: &[Revision],
-        each: &mut dyn FnMut(usize, &[u8]),
+        each: &mut dyn FnMut(usize, &Record<'_>),
     ) -> Result<()> {
         // When the read is retried after a repair, `each` must not receive a record twice.
         let mut is_passed = vec![false; revisions.len()];

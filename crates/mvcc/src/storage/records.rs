@@ -12,7 +12,6 @@
 
 use std::convert::Infallible;
 use std::io::Read;
-use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -30,6 +29,7 @@ use crate::storage::convert::open_current;
 use crate::storage::directory::{Condition, Directory, remove_dir};
 use crate::storage::generation::{Generation, open_engine};
 use crate::storage::pipeline::{RebuildGuard, WriteBack};
+pub(crate) use crate::storage::segments::Record;
 use crate::storage::segments::Segments;
 use crate::storage::tables::Tables;
 pub(crate) use crate::storage::tail::{CompactionChanges, TableChange};
@@ -84,25 +84,6 @@ pub(crate) struct HoldGuard(Arc<WriteBack>);
 impl Drop for HoldGuard {
     fn drop(&mut self) {
         self.0.holds.fetch_sub(1, Ordering::AcqRel);
-    }
-}
-
-/// An encoded key-value pair that is borrowed for the duration of a callback.
-pub(crate) enum Record<'a> {
-    /// In the write queue or the cache, so it can be kept without copying.
-    Shared(&'a Bytes),
-    /// In the reader's temporary buffer, so it must be copied to be kept.
-    Borrowed(&'a [u8]),
-}
-
-impl Deref for Record<'_> {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        match self {
-            Record::Shared(bytes) => bytes,
-            Record::Borrowed(bytes) => bytes,
-        }
     }
 }
 
@@ -248,7 +229,7 @@ impl Records {
             return Ok(Some(value));
         }
         let mut stored = None;
-        self.get_stored(&[revision], |_, pair| stored = Some(Bytes::copy_from_slice(pair)))?;
+        self.get_stored(&[revision], |_, pair| stored = Some(pair.to_bytes()))?;
         if let Some(value) = &stored {
             self.write_back.cache.insert(revision, value.clone());
         }
@@ -271,7 +252,7 @@ impl Records {
         missing.sort_unstable_by_key(|position| revisions[*position]);
         let stored = Vec::from_iter(missing.iter().map(|position| revisions[*position]));
         self.get_stored(&stored, |index, pair| {
-            let pair = Bytes::copy_from_slice(pair);
+            let pair = pair.to_bytes();
             self.write_back.cache.insert(stored[index], pair.clone());
             records[missing[index]] = Some(pair);
         })?;
@@ -338,9 +319,7 @@ impl Records {
             }
             let stored: Vec<Revision> =
                 missing.iter().map(|position| revisions[*position]).collect();
-            self.get_stored(&stored, |index, record| {
-                each(missing[index], &Record::Borrowed(record))
-            })?;
+            self.get_stored(&stored, |index, record| each(missing[index], record))?;
         }
         Ok(())
     }

@@ -36,7 +36,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 
-pub(crate) use self::read::Source;
+pub(crate) use self::read::{Record, Source};
 use crate::error::{Error, Result};
 use crate::integrity::local_digest::{Digest, Summary};
 use crate::options::Options;

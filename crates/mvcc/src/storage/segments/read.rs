@@ -6,10 +6,10 @@
 //! A cloud disk needs about 1 ms per read, but serves many reads at once. So a reader that waits for the disk
 //! prefetches the next extents of its plan, as far as the [window](super::window) allows.
 
-use std::ops::Range;
+use std::ops::{Deref, Range};
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use super::file::SegmentFile;
 use super::segment::{HEADER, Segment, check_record};
@@ -27,6 +27,10 @@ const GAP_BYTES: u64 = 2048;
 /// Neighbouring records are combined into one read of at most this many bytes.
 const READ_BYTES: u64 = 128 << 10;
 
+/// A record of this size that fills its buffer is passed on without a copy. A shorter one is copied, because
+/// the header in its buffer would be a notable share of the cache.
+const SHARED_BYTES_MIN: usize = 4096;
+
 /// Maximum number of blocks of records whose checksums `HashKV` combines before it releases the lock on the
 /// segment list.
 const BLOCKS_AT_ONCE: usize = 16;
@@ -39,6 +43,35 @@ pub(crate) enum Source {
     PageCache,
     /// From the disk if necessary.
     Disk,
+}
+
+/// An encoded key-value pair that is borrowed for the duration of a callback.
+pub(crate) enum Record<'a> {
+    /// In a buffer of its own, so it can be kept without copying.
+    Shared(&'a Bytes),
+    /// In the reader's temporary buffer, so it must be copied to be kept.
+    Borrowed(&'a [u8]),
+}
+
+impl Record<'_> {
+    /// Returns the record as bytes that keep no other record in memory.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        match self {
+            Record::Shared(bytes) => Bytes::clone(bytes),
+            Record::Borrowed(bytes) => Bytes::copy_from_slice(bytes),
+        }
+    }
+}
+
+impl Deref for Record<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Record::Shared(bytes) => bytes,
+            Record::Borrowed(bytes) => bytes,
+        }
+    }
 }
 
 /// The disk reads needed to fetch a set of records, in revision order.
@@ -142,24 +175,31 @@ impl Plan {
         self,
         segments: &Segments,
         source: Source,
-        mut each: impl FnMut(usize, Summary, &[u8]),
+        mut each: impl FnMut(usize, Summary, &Record<'_>),
     ) -> Result<()> {
-        let mut buffer = Vec::new();
+        let mut buffer = Bytes::new();
         let mut records = self.records.into_iter();
         let mut outcome = Ok(());
         let mut reader = ExtentReader { claim: segments.window.claim(), in_flight: 0 };
         for (current, extent) in self.extents.iter().enumerate() {
             let Extent { file, bytes, .. } = extent;
             let length = extent.length() as usize;
-            if buffer.len() < length {
-                buffer = vec![0; length];
-            }
-            let is_read = reader.read(&self.extents[current..], source, &mut buffer[..length])?;
+            // The last buffer is reused, unless `each` has kept it.
+            let mut room = match buffer.try_into_mut() {
+                Ok(room) if room.len() >= length => room,
+                _ => BytesMut::zeroed(length),
+            };
+            let is_read = reader.read(&self.extents[current..], source, &mut room[..length])?;
+            buffer = room.freeze();
             for (number, offset, summary) in records.by_ref().take(extent.records) {
                 let start = (offset - bytes.start) as usize;
                 let record = &buffer[start..start + HEADER + summary.length as usize];
                 if is_read && let Ok(pair) = check_record(file, summary, record) {
-                    each(number, summary, pair);
+                    if record.len() == buffer.len() && pair.len() >= SHARED_BYTES_MIN {
+                        each(number, summary, &Record::Shared(&buffer.slice_ref(pair)));
+                    } else {
+                        each(number, summary, &Record::Borrowed(pair));
+                    }
                     continue;
                 }
                 if source == Source::PageCache {
@@ -167,7 +207,7 @@ impl Plan {
                 }
                 reader.leave_window();
                 match segments.read_suspect(file, offset, summary) {
-                    Ok(Some(pair)) => each(number, summary, &pair),
+                    Ok(Some(pair)) => each(number, summary, &Record::Shared(&pair)),
                     Ok(None) => {}
                     Err(error @ Error::Corrupt { .. }) => outcome = outcome.and(Err(error)),
                     Err(error) => return Err(error),
@@ -232,7 +272,7 @@ impl Segments {
         &self,
         revisions: &[Revision],
         source: Source,
-        mut each: impl FnMut(usize, &[u8]),
+        mut each: impl FnMut(usize, &Record<'_>),
     ) -> Result<()> {
         if source == Source::PageCache && self.is_cold() {
             return Err(Error::NotCached);
@@ -281,9 +321,7 @@ impl Segments {
         }
         let planned = plan.records.len();
         let mut records = Vec::with_capacity(planned);
-        plan.read(self, Source::Disk, |_, summary, pair| {
-            records.push((summary, Bytes::copy_from_slice(pair)))
-        })?;
+        plan.read(self, Source::Disk, |_, summary, pair| records.push((summary, pair.to_bytes())))?;
         if records.is_empty() && planned > 0 {
             // Every planned record was damaged and has since been compacted. An empty page would signal the
             // end, so retry.

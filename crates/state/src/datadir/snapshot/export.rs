@@ -132,17 +132,17 @@ impl Export {
             let records =
                 if *bucket == RECORDS { self.content.next_records()? } else { Vec::new() };
             let rows = Pairs::from_iter(rows.take(ROWS_AT_ONCE));
-            for (key, value) in &records {
-                writer.put(key.as_bytes(), value)?;
-            }
-            for (key, value) in &rows {
-                writer.put(key, value)?;
-            }
             if records.is_empty() && rows.is_empty() {
                 self.buckets.pop_front();
                 if let Some((next, _)) = self.buckets.front() {
                     writer.bucket(next.as_bytes())?;
                 }
+            }
+            for (key, value) in records {
+                writer.put(key.as_bytes(), value)?;
+            }
+            for (key, value) in rows {
+                writer.put(&key, value)?;
             }
         }
         Ok(self.writer.take().map(Writer::finish).transpose()?)
