@@ -3,9 +3,14 @@
 //! A decoded `DynamicMessage` takes hundreds of bytes however small it is. Decoding a list of short entries
 //! as a whole would therefore need many times the memory that the member has reserved for it.
 
+use std::io::{self, Write as _};
+
+use base64::display::Base64Display;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use prost::DecodeError;
+use kvd_api::pb::mvccpb::KeyValue;
 use prost::encoding::{DecodeContext, decode_key, decode_varint, skip_field};
+use prost::{DecodeError, Message as _};
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 
 use super::encode as encode_whole;
@@ -22,6 +27,11 @@ pub(crate) fn encode(
     message: Bytes,
     out: &mut Vec<u8>,
 ) -> Result<()> {
+    if descriptor.full_name() == "mvccpb.KeyValue" {
+        let pair = KeyValue::decode(message).map_err(bad_reply)?;
+        return encode_pair(&pair, out)
+            .map_err(|error| Error::BadReply(format!("writing the reply: {error}")));
+    }
     if message.len() <= DECODE_AT_ONCE_BYTES_MAX {
         return encode_whole(descriptor, message, out);
     }
@@ -35,6 +45,34 @@ pub(crate) fn encode(
     out.pop_if(|last| *last == b',');
     out.push(b'}');
     Ok(())
+}
+
+/// Appends a key-value pair. Lists consist of these, and descriptors would take several times as long.
+fn encode_pair(pair: &KeyValue, out: &mut Vec<u8>) -> io::Result<()> {
+    out.push(b'{');
+    encode_bytes("key", &pair.key, out)?;
+    encode_number("create_revision", pair.create_revision, out)?;
+    encode_number("mod_revision", pair.mod_revision, out)?;
+    encode_number("version", pair.version, out)?;
+    encode_bytes("value", &pair.value, out)?;
+    encode_number("lease", pair.lease, out)?;
+    out.pop_if(|last| *last == b',');
+    out.push(b'}');
+    Ok(())
+}
+
+fn encode_bytes(name: &str, bytes: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    if bytes.is_empty() {
+        return Ok(());
+    }
+    write!(out, "\"{name}\":\"{}\",", Base64Display::new(bytes, &STANDARD))
+}
+
+fn encode_number(name: &str, number: i64, out: &mut Vec<u8>) -> io::Result<()> {
+    if number == 0 {
+        return Ok(());
+    }
+    write!(out, "\"{name}\":\"{number}\",")
 }
 
 /// Appends a field and a comma, or nothing if the field has its default value.
@@ -100,8 +138,10 @@ mod tests {
         let pairs = [0, 3, 20_000].map(|length| KeyValue {
             key: "a".into(),
             value: vec![7; length].into(),
-            lease: 5,
-            ..KeyValue::default()
+            create_revision: 1,
+            mod_revision: 2,
+            version: length as i64,
+            lease: -5,
         });
         let range = RangeResponse {
             header: Some(ResponseHeader::default()),
