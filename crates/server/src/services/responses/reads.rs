@@ -38,7 +38,7 @@ struct Needs {
     /// The most memory that any one range needs temporarily, for pairs that it reads but then drops because
     /// of its `limit`.
     dropped: u64,
-    /// Memory for the ranges that are read as a whole before they are sent.
+    /// The part of `kept` for the ranges that are read as a whole before they are sent.
     held: u64,
     /// True if such a range is more than a list of keys in key order.
     has_whole_list: bool,
@@ -69,7 +69,7 @@ impl Needs {
             None => bytes,
         };
         let read = limits::SORTED_RESPONSE_KEY_BYTES * size.pairs + content;
-        self.held += read;
+        self.held += returned(read);
         self.has_whole_list |= !(request.keys_only && apply::is_in_key_order(request));
         self.content += returned(content);
         self.kept += returned(read);
@@ -79,7 +79,7 @@ impl Needs {
     /// Classifies the response to `call`, for which `bytes` are reserved.
     fn purpose(self, call: &Call, bytes: u64) -> Purpose {
         // A few sorted pairs must not count against a plain list in the same transaction.
-        let held_bytes = self.held + as_json(call, self.content);
+        let held_bytes = self.held + self.dropped + as_json(call, self.content);
         if held_bytes <= PAGE_MAX {
             Purpose::of_response(bytes)
         } else if self.has_whole_list || call.peer.gateway {
