@@ -97,7 +97,9 @@ pub(crate) fn dropping_large_packets(view: &ClusterView) -> Option<Finding> {
             continue;
         }
         let observers = view.members.iter().filter(|viewed| {
-            viewed.observations().is_some_and(|it| it.small_answer_ids.contains(&id))
+            viewed
+                .observations()
+                .is_some_and(|observations| observations.small_answer_ids.contains(&id))
         });
         let inspector = target.inspection.small_answers_to.as_deref().map(escape::line);
         for caller in observers.map(MemberView::name).chain(inspector.map(String::from)) {

@@ -317,7 +317,10 @@ impl Run<'_> {
             cors: self.settings.cors.clone(),
             host_whitelist: self.settings.host_whitelist.clone(),
             advertised_hosts: advertised.map(|(host, _)| host.to_ascii_lowercase()).collect(),
-            ports: listeners.iter().filter_map(|it| Some(it.local_address()?.port())).collect(),
+            ports: listeners
+                .iter()
+                .filter_map(|listener| Some(listener.local_address()?.port()))
+                .collect(),
             client_cert_auth: self.settings.client_tls.client_cert_auth,
             ui_enabled: self.settings.monitoring.ui,
             pprof: self.settings.monitoring.pprof,

@@ -188,7 +188,7 @@ async fn describe_direct_renewal(
 ) -> Result<String> {
     let description =
         format!("{} is renewed at the source cluster", describe_lease(client, id).await?);
-    let member_without_report = statuses.iter().find(|it| it.answer.is_err());
+    let member_without_report = statuses.iter().find(|status| status.answer.is_err());
     Ok(match member_without_report {
         None => format!("{description}, and not through this cluster"),
         Some(it) => format!(

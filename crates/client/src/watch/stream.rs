@@ -108,7 +108,7 @@ impl Entry {
         if !is_reached(self.member_revision) {
             // A linearizable read tells a member that lags from a restored one.
             let response = client.get(&self.request.key, GetOptions::new().count_only()).await;
-            if !response.is_ok_and(|it| is_reached(it.header.unwrap_or_default().revision)) {
+            if !response.is_ok_and(|range| is_reached(range.header.unwrap_or_default().revision)) {
                 self.fail(compacted);
                 return None;
             }

@@ -73,9 +73,11 @@ pub(crate) fn reject_cross_site(request: &Request, origins: &BTreeSet<String>) -
 /// begins like a browser's.
 pub(crate) fn is_from_browser(request: &Request) -> bool {
     let headers = request.headers();
-    let agent = headers.get(header::USER_AGENT).map(|it| String::from_utf8_lossy(it.as_bytes()));
+    let agent =
+        headers.get(header::USER_AGENT).map(|value| String::from_utf8_lossy(value.as_bytes()));
     headers.contains_key(FETCH_SITE)
-        || agent.is_some_and(|it| it.starts_with("Mozilla/") && !it.contains("PowerShell/"))
+        || agent
+            .is_some_and(|agent| agent.starts_with("Mozilla/") && !agent.contains("PowerShell/"))
 }
 
 /// Returns true if the request lacks `Sec-Fetch-Site`, and CORS alone keeps a foreign page from misusing it:
@@ -89,7 +91,9 @@ pub(crate) fn is_left_to_cors(request: &Request) -> bool {
     !headers.contains_key(FETCH_SITE)
         && match *request.method() {
             Method::GET => !is_upgrade_request(request),
-            Method::POST => PREFLIGHTED_TYPES.iter().any(|it| media_type.eq_ignore_ascii_case(it)),
+            Method::POST => {
+                PREFLIGHTED_TYPES.iter().any(|name| media_type.eq_ignore_ascii_case(name))
+            }
             _ => false,
         }
 }

@@ -47,7 +47,7 @@ pub fn run(member: Arc<MemberContext>) -> BoxFuture<'static, ()> {
 /// So the member must also have won the election, or find that no key has been written.
 async fn is_new_cluster(member: &MemberContext) -> bool {
     let mut status = member.raft.subscribe();
-    if status.wait_for(|it| it.leader.is_some()).await.is_err() || !member.is_founder {
+    if status.wait_for(|status| status.leader.is_some()).await.is_err() || !member.is_founder {
         return false;
     }
     member.raft.is_leader()
@@ -72,7 +72,11 @@ async fn raise_at_once(member: &MemberContext) {
             && let Ok(statuses) = members::ask_all(member, Default::default()).await
         {
             // A founder that runs the last release keeps the level low, which allows a rollback.
-            if statuses.iter().flat_map(|it| &it.answer).any(|it| it.protocol_level < level) {
+            if statuses
+                .iter()
+                .flat_map(|status| &status.answer)
+                .any(|answer| answer.protocol_level < level)
+            {
                 level = PREVIOUS_PROTOCOL_LEVEL;
             }
             if can_raise && let Err(error) = raise(member, &statuses, level).await {

@@ -42,7 +42,9 @@ impl MemberContext {
             }
             let unreached = self.unreached_members();
             let members = apply::members(&self.store)?;
-            if let Some(missing) = members.iter().find(|it| unreached.contains(&MemberId(it.id))) {
+            if let Some(missing) =
+                members.iter().find(|member| unreached.contains(&MemberId(member.id)))
+            {
                 return Err(Error::Refused(format!(
                     "kvd: {name} needs protocol level {level} on all members: member {:?} did not \
                      answer; start or remove it",

@@ -142,7 +142,7 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
     let port = port.parse().map_err(|_| invalid())?;
     let suspects = hints.suspects();
     let verified = hints.verified(name);
-    let first = verified.filter(|it| !suspects.contains(it));
+    let first = verified.filter(|address| !suspects.contains(address));
     let mut attempts = FuturesUnordered::from_iter(first.map(attempt));
     if let Ok(Some((address, Ok(stream)))) = timeout(HEAD_START, attempts.next()).await {
         return Ok((address, stream));
@@ -160,7 +160,9 @@ async fn connect_to_name(name: &str, hints: &Hints) -> io::Result<(SocketAddr, T
         }
     }
     addresses.retain(|it| attempts.is_empty() || Some(*it) != first);
-    addresses.make_contiguous().sort_by_key(|it| suspects.iter().position(|other| other == it));
+    addresses
+        .make_contiguous()
+        .sort_by_key(|address| suspects.iter().position(|other| other == address));
     loop {
         attempts.extend(addresses.pop_front().map(attempt));
         tokio::select! {

@@ -82,7 +82,7 @@ impl Metrics {
         let requests = self.rpcs.values().map(|it| it.started_calls()).sum::<u64>();
         let errors = self.rpcs.values().map(|it| it.failed_calls()).sum::<u64>();
         let web_ui_ranges =
-            self.rpcs.get("/etcdserverpb.KV/Range").map_or(0, |it| it.web_ui_calls());
+            self.rpcs.get("/etcdserverpb.KV/Range").map_or(0, |rpc| rpc.web_ui_calls());
         let (cpu_seconds, resident_bytes) = process::cpu_and_resident_memory();
         let measures = vec![
             ("requests", Counter(requests as f64)),

@@ -220,7 +220,7 @@ fn check_production_settings(
 fn check_peer_port_rejects_clients(members: &[MemberSettings]) -> Option<Finding> {
     report_affected_members(
         members,
-        |it| it.setting_enabled("peer_trusts_clients") == Some(true),
+        |member| member.setting_enabled("peer_trusts_clients") == Some(true),
         "the peer port admits client certificates, whose holders can read and write all data there",
         "Set --peer-cert-allowed-cn to the common names in the members' peer certificates, and restart one \
          member at a time. Or give the peers a CA of their own.",

@@ -4,6 +4,8 @@
 //! To keep the write pause short, both histories are hashed and compared before kvd is fenced. Later
 //! revisions are compared change by change as they arrive. Comparing only revision numbers would miss a write
 //! that a client made directly to etcd.
+//!
+//! A repeated `go-back` can check for missed writes until etcd compacts the revision of the handover.
 
 use std::time::Duration;
 

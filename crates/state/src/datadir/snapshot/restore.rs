@@ -199,7 +199,7 @@ impl Restore {
         };
         // Without this copy, an old member could repair a store that is damaged before the first start.
         let others = members.iter().filter(|member| member.id != own_identity.member_id);
-        let peers = others.map(|it| spare::Peer { id: it.id.0, urls: it.peer_urls.clone() });
+        let peers = others.map(|peer| spare::Peer { id: peer.id.0, urls: peer.peer_urls.clone() });
         let incarnation = kvd_raft::Incarnation { restored, forced: 0 };
         spare::update(&member_dir, peers.collect(), Some(incarnation))?;
         recovered::record(&member_dir)?;

@@ -72,7 +72,8 @@ pub(crate) fn run_watchdog_if_requested() -> Option<ExitCode> {
         Signal::USR2,
         Signal::ALARM,
     ];
-    let ignore = async { signals.into_iter().try_for_each(|it| listen_for_signal(it).map(drop)) };
+    let ignore =
+        async { signals.into_iter().try_for_each(|signal| listen_for_signal(signal).map(drop)) };
     let ignoring = build_runtime(1).and_then(|runtime| runtime.block_on(ignore));
     if let Err(failure) = &ignoring {
         notify(&format!("Warning: the lock's watchdog: {}", failure.message));
@@ -82,8 +83,13 @@ pub(crate) fn run_watchdog_if_requested() -> Option<ExitCode> {
     for line in io::stdin().lines().map_while(Result::ok) {
         let Ok(id) = line.parse() else { return Some(ExitCode::SUCCESS) };
         let processes = running_processes();
-        command = Pid::from_raw(id).filter(|_| processes.is_empty());
-        known.extend(processes.into_iter().map(|(it, _)| it).filter(|it| it.id.as_raw_pid() == id));
+        command = if processes.is_empty() { Pid::from_raw(id) } else { None };
+        known.extend(
+            processes
+                .into_iter()
+                .map(|(process, _)| process)
+                .filter(|process| process.id.as_raw_pid() == id),
+        );
     }
     // Without `/proc`, only the command itself can be found.
     command.into_iter().for_each(kill);
@@ -98,9 +104,14 @@ fn kill_all(known: &[Process], marker: &[u8]) {
     loop {
         let mut targets: Vec<Process> = (running_processes().into_iter())
             .map(|(process, _)| process)
-            .filter(|it| known.contains(it) || killed.contains(it) || has_marker(it.id, marker))
+            .filter(|process| {
+                known.contains(process)
+                    || killed.contains(process)
+                    || has_marker(process.id, marker)
+            })
             .collect();
-        targets.extend(find_descendants(targets.iter().map(|it| it.id).collect(), &targets));
+        targets
+            .extend(find_descendants(targets.iter().map(|target| target.id).collect(), &targets));
         targets.retain(|process| !killed.contains(process));
         if targets.is_empty() {
             return;
@@ -115,7 +126,9 @@ fn kill_all(known: &[Process], marker: &[u8]) {
 fn has_marker(id: Pid, marker: &[u8]) -> bool {
     let file =
         kvd_os::procfs().and_then(|procfs| fs::read(procfs.join(format!("{id}/environ"))).ok());
-    file.is_some_and(|variables| variables.split(|byte| *byte == 0).any(|it| it == marker))
+    file.is_some_and(|variables| {
+        variables.split(|byte| *byte == 0).any(|variable| variable == marker)
+    })
 }
 
 fn kill(id: Pid) {

@@ -62,7 +62,11 @@ pub(super) async fn propose(
         action: format!("Undoing {}", revisions.describe()),
         remarks,
         guards,
-        named_copies: named_moves.into_iter().flat_map(|it| it.copies).map(|kv| kv.key).collect(),
+        named_copies: named_moves
+            .into_iter()
+            .flat_map(|moves| moves.copies)
+            .map(|kv| kv.key)
+            .collect(),
     }))
 }
 
