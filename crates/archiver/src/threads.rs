@@ -1,6 +1,7 @@
 //! The threads of the backup.
 //!
-//! They run at a reduced priority, so that compression and encryption do not delay client requests.
+//! The backup has its own threads because its I/O may hang. They run at a reduced priority, so that
+//! compression and encryption do not delay client requests.
 
 use std::io;
 use std::sync::{Arc, Weak};

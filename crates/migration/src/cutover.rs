@@ -8,6 +8,9 @@
 //! The member that received the request runs these steps. If it dies, the leader lifts the fence later
 //! ([`super::copy`]). OPEN and LIFTING are proposed as successors of the same state, so the log accepts only
 //! one of them.
+//!
+//! A cutover can be undone, by lifting the fence, only until this cluster has accepted a change. After that,
+//! the way back is `kvctl mirror`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

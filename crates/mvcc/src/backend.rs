@@ -8,6 +8,11 @@
 //! [`schema`] defines the keys and values. Three engines implement the trait and pass the same
 //! tests (`tests/store/backend_conformance.rs`): [`redb`], the default; [`sled`]; and [`memory`], which
 //! keeps nothing.
+//!
+//! redb is the default because it passes `tests/power_cut` without workarounds. sled 1.0.0-alpha.124 failed
+//! in two ways: an unsynced settings file made the store unreadable, and a store opened before its first
+//! flush deleted its only metadata snapshot. kvd works around both, but sled also runs a system-wide `sync`
+//! on every open.
 
 mod guarded;
 pub(crate) mod image;

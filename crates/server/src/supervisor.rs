@@ -5,7 +5,12 @@
 //! | a core task | the member stops, because it would otherwise look healthy but not work |
 //! | a feature's task | it restarts with backoff, and its health condition is bad |
 //!
-//! A feature never stops the member, because the same bug would then stop every member in turn.
+//! A feature never stops the member, because the same bug would then stop every member in turn. Its condition
+//! stays bad until the restarted task has run for ten minutes.
+//!
+//! A panic in a consensus or storage task stops the member too. Before it stops, the member transfers
+//! leadership if consensus is still running. Any other panic fails only its own request or thread, and marks
+//! the `panics` condition as bad.
 
 use std::any::Any;
 use std::collections::BTreeMap;

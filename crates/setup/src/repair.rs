@@ -1,8 +1,8 @@
 //! Restarts the process when the store is damaged, and answers health probes during the repair.
 //!
-//! The process re-executes itself and keeps its PID, so it needs no supervisor. Reopening the member would
-//! not be enough, because a storage engine that has hit damage may never release its locks, threads and
-//! memory.
+//! The process re-executes itself and keeps its PID and its settings, so it needs no supervisor. Reopening
+//! the member would not be enough, because a storage engine that has hit damage may never release its locks,
+//! threads and memory. `/livez`, `/health?serializable=true` and `/metrics` work during the repair.
 //!
 //! The new process receives the contents of the [config, key and password files](settings_file) on its
 //! standard input. On Linux that input is an in-memory file, so secrets are written neither to disk nor to

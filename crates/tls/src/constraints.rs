@@ -7,9 +7,18 @@
 //! Subtrees of other kinds, such as directory names and UPNs, are ignored unless the extension is critical.
 //!
 //! Differs from etcd:
-//! - A subtree that is malformed, or critical and unsupported, forbids only the names of its kind. Go refuses
-//!   the whole CA, but kvd 0.3.0 accepted it, and an upgrade must not lock out its members and clients.
-//! - A malformed name is refused only if the CA constrains names of its kind.
+//! - A subtree that is malformed, or critical and unsupported, forbids only the names of its kind, because it
+//!   does not apply to other names. Go refuses the whole CA, but kvd 0.3.0 accepted it, and an upgrade must
+//!   not lock out its members and clients.
+//! - A malformed name, or a URI without a host name, is refused only if the CA constrains names of its kind,
+//!   because it cannot violate the other constraints. Depending on its Go version, etcd refuses it below a CA
+//!   with any name constraints.
+//! - As in Go 1.26, the constraints also apply to the alternative names of intermediate CAs, and a wildcard
+//!   must not cover an excluded name. etcd checks neither if it was built with an older Go.
+//! - A subtree of `.` matches every name, because older builds of etcd accept it. etcd refuses such a CA if
+//!   it was built with Go 1.26.
+//! - A chain is refused if the number of its names times the number of one CA's subtrees exceeds 250,000.
+//!   This bounds the work of a handshake.
 //!
 //! Source: Go's `crypto/x509`; RFC 5280, section 4.2.1.10.
 

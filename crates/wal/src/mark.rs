@@ -12,7 +12,10 @@
 //! - The *end mark* follows the newest frame, in the same write. The next frame overwrites it. A missing end
 //!   mark means damage or an interrupted write. Older releases ignore the mark.
 //! - The *sync mark* is written to the [vote file](super::votes) after each sync. It shows that the frames
-//!   before it were durable. It is rarely synced, so it may be outdated after a power cut.
+//!   before it were durable. It is rarely synced, so after a power cut it may be outdated by the operating
+//!   system's writeback delay, about 30 seconds on Linux.
+//!
+//! Together, the marks reveal a truncated log. `ARCHITECTURE.md` lists the blind spots that remain.
 
 use bytes::{Buf, Bytes};
 

@@ -2,7 +2,9 @@
 //!
 //! While a client does not read, its connection does not poll the stream, so the stream cannot release
 //! anything itself. It therefore wraps what it holds in a [`Reclaimable`], which the member can drop from
-//! outside. The stream then fails with Unavailable.
+//! outside. The stream then fails with Unavailable. A Go client whose unary response is cut in mid-message
+//! would ignore that status, so it gets a reset with `ENHANCE_YOUR_CALM`, which it reports as
+//! `ResourceExhausted`.
 //!
 //! A resource is *overdue* once its client has kept the member waiting for `STALL_TIMEOUT`. Reading earns
 //! that time back in proportion to the bytes read, so a trickle is not enough to keep memory from others.

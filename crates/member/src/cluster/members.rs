@@ -12,6 +12,10 @@
 //! is listed as one at once, but Raft may count its vote only after it has caught up
 //! (`raft/membership/promoter.rs`).
 //!
+//! The member that receives a change checks it first. The leader checks it again, because only the leader is
+//! sure to have seen all earlier changes, and commits it only if the membership is still the one that it
+//! checked. A removed member learns of its removal from its peers, and exits.
+//!
 //! [`statuses`] asks every member for its status.
 
 pub mod change;

@@ -12,6 +12,9 @@
 //! If the older copy was complete, all changes up to the compacted revision are applied atomically, so that
 //! clients can keep reading. This batch, the *gap*, is one log entry, so its [size is
 //! limited](Batches::is_gap_too_large).
+//!
+//! The gap may hold 64 MiB of changes, and use a third of `--memory-limit`. If more has changed, the member
+//! rejects clients until the copy is complete again.
 
 use std::hash::{BuildHasher, RandomState};
 

@@ -11,12 +11,14 @@
 //! Tombstones of the compacted revision itself are left out, because some releases of etcd removed
 //! them. The progress of a compaction or a flush does not affect the hash.
 //!
-//! The hash is [combined](crate::integrity::crc_combine) from the records' own checksums, so it reads no
-//! values. Finding damage on the disk is the job of the [scrub](crate::integrity::scrub).
+//! Records use etcd's revision and `KeyValue` encodings, and CRC-32C checksums can be
+//! [combined](crate::integrity::crc_combine). So the hash is computed from the records' own checksums, and
+//! reads no values. Finding damage on the disk is the job of the [scrub](crate::integrity::scrub).
 //!
-//! Each compaction also computes a hash, which cannot be computed later because it covers removed records.
-//! It joins two [`Checksum`]s: that of the records since the previous compaction, taken before the removal,
-//! and that of the older records, taken afterwards from the segments' cached checksums.
+//! Each compaction also computes a hash, which cannot be computed later because it covers removed records. It
+//! joins two [`Checksum`]s: that of the records since the previous compaction, taken before the removal, and
+//! that of the older records, taken afterwards. The older records may be the whole store, so the segments
+//! cache a checksum for each block of 256 records. The first compaction after a start fills that cache.
 
 use parking_lot::Mutex;
 

@@ -1,5 +1,6 @@
 //! The logical digest, which is equal on all members at the same log index unless one has applied an entry
-//! wrongly.
+//! wrongly. Each member remembers its digests for the most recent entries, so members can compare their data
+//! without writing to the log.
 //!
 //! | Part | Covers | Kept by |
 //! |---|---|---|

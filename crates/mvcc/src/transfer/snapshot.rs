@@ -1,4 +1,7 @@
 //! Writes the whole content at one revision as a [snapshot file](crate::transfer::snapshot_file), in chunks.
+//!
+//! This is the copy of the store that a member receives if it is far behind. The receiver builds a new
+//! generation of its store from the stream, and switches to it with a rename.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

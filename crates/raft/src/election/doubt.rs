@@ -5,6 +5,10 @@
 //! whose log reaches the bound, and does not campaign. It follows a leader as usual, and the doubt ends when
 //! its own log reaches the bound. Any entry of a later term is past the bound.
 //!
+//! After a torn write, only the entries in that write are in doubt, and the member votes for a candidate that
+//! has them. It waits for the remaining voters if no running member has those entries, or if the start of the
+//! write is also lost.
+//!
 //! The member asks the other voters where their logs end, to lower the bound:
 //!
 //! - The leader of the bound's term has every entry that it has sent, so its last entry is a bound.

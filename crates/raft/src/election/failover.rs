@@ -21,6 +21,10 @@
 //! Two candidates would split the vote. So followers ask in [a fixed order](predecessors), a voter agrees
 //! only to a candidate that is a better successor than itself, and after agreeing it does not campaign for a
 //! while.
+//!
+//! openraft cannot suspend a leader's lease briefly: a follower would ignore the lease until the term ends.
+//! This module therefore runs its own pre-vote, and then starts the election as a leadership transfer, which
+//! ignores leases.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

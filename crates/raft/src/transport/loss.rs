@@ -16,6 +16,14 @@
 //! too, for a member that its peers cannot reach.
 //!
 //! A member that is [in doubt](crate::election::doubt) knows of its loss, and is caught up instead.
+//!
+//! A loss goes unnoticed if no peer with evidence is running, and in these rare cases:
+//!
+//! - A peer that joined after a reverted copy was made notices the loss only as the leader, and only if the
+//!   member was never restored or started with `--force-new-cluster`.
+//! - After a restore, peers may be unable to stop a member that lists only itself: if they miss its first
+//!   second (`setup/recovery.rs`), or if the member is reverted to a time when it was the only one.
+//! - A new member that has neither voted nor stored an entry may retry its join with an empty disk.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,5 +1,7 @@
 //! Applies changes to users and roles, and checks the caller's permission for every command.
 //!
+//! A command carries its caller, so the permission is checked again at the command's position in the log.
+//!
 //! Source: etcd `server/auth/store.go`, `server/etcdserver/apply/auth.go`.
 
 use bytes::Bytes;

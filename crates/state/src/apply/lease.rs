@@ -6,6 +6,10 @@
 //!
 //! The record does not list the lease's keys, because every key-value pair stores its lease ID.
 //!
+//! All keys of a lease are deleted in a single revision. Revisions are ordered, so other writes wait for the
+//! deletion. Reads and renewals continue, because the index stages the deletions in slices above the current
+//! revision.
+//!
 //! Source: etcd `server/lease/lessor.go`.
 
 use bytes::Bytes;

@@ -18,7 +18,7 @@
 //! expires, the node and all nodes below it are deleted, and an `expire` event is written. The
 //! lease ends when the node is detached from it.
 //!
-//! The v3 API neither sees nor writes these keys (see [`hide`]).
+//! The prefix sorts after all v3 keys, and the v3 API neither sees nor writes these keys (see [`hide`]).
 //!
 //! Source: etcd 3.4 `etcdserver/api/v2store`.
 

@@ -1,4 +1,7 @@
 //! Permissions that must last for a whole read or a whole stream.
+//!
+//! A read checks its permission again after reading, because the result could otherwise contain data that was
+//! written after the permission was revoked.
 
 use std::sync::Arc;
 

@@ -6,7 +6,8 @@
 //!
 //! `shared` is the number of bytes that the key shares with the previous one. Each footer is a sorted run, so
 //! merging all of them yields the keys of the store in order, each with its changes in order of revision.
-//! That needs one frame of each segment in memory, and no checkpoint that would have to be written again.
+//! That needs one frame of each segment in memory. The index therefore has no checkpoint, which would need
+//! constant rewriting and could disagree with the segments.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;

@@ -4,8 +4,9 @@
 //! Raft log therefore waits for the reads that are in flight. The window has a fixed number of slots, and
 //! each read occupies some until it has returned.
 //!
-//! Readers wait for slots in order of arrival, so none starves. A reader that has slots never waits for
-//! more, but may take free ones to prefetch. An [urgent](urgently) reader does not wait at all.
+//! Readers wait for slots in order of arrival, so none starves. A reader that has slots never waits for more,
+//! but may take free ones to prefetch. An [urgent](urgently) reader, such as the one that applies the log,
+//! does not wait at all.
 //!
 //! A lookup in the page cache is not free either: after a miss, the kernel starts a read, and may sleep
 //! until the device accepts it. So while many reads [are missing](Window::is_missing) the cache, a reader

@@ -1,4 +1,4 @@
-//! Autopilot's main loop. Every member observes its peers, but only the leader acts.
+//! Autopilot's main loop. Every member observes its peers twice per second, but only the leader acts.
 
 use std::sync::Arc;
 use std::time::Duration;

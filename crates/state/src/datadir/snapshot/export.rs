@@ -1,4 +1,7 @@
 //! Exports the store as a snapshot file in etcd's database format.
+//!
+//! The layout of the bbolt database is computed from the record lengths, so its pages can be streamed without
+//! a temporary file.
 
 use std::collections::VecDeque;
 
