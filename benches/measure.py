@@ -24,7 +24,6 @@ OLDEST_ETCD = (3, 7, 5)
 
 KVD_ONLY = "{compare} --json {json} --kvd {programs}/kvd"
 BOTH = KVD_ONLY + " --etcd {etcd}"
-FLEET = "--members 3 --workloads fleet --auth simple --rounds 1"
 SURGE = "--members 3 --workloads surge --rounds 1 --seconds 9"
 GO_KVD = "go -C benches/fleet run . -server {programs}/kvd"
 GO_ETCD = "go -C benches/fleet run . -server {etcd}"
@@ -47,9 +46,6 @@ PARTS = {
     "failover": [f"{BOTH} --members 3 --workloads failover"],
     "surge": [f"{BOTH} {SURGE} --surge-requests put --surge-cpu-percent 10 --surge-factors 0.5,1.5,3"],
     "surge-get": [f"{BOTH} {SURGE} --surge-requests get --surge-cpu-percent 5 --surge-factors 2,3"],
-    "fleet-300": [f"{BOTH} {FLEET} --clients 300"],
-    "fleet-3000": [f"{KVD_ONLY} {FLEET} --clients 3000 --tls"],
-    "fleet-10000": [f"{KVD_ONLY} {FLEET} --clients 10000 --tls"],
     "go-500": [f"{GO_KVD} -clients 500 -per-core 5000 -pause 10s -key {key}" for key in ("rsa", "ec")],
     "go-3000": [f"{GO_KVD} -clients 3000 -pause 10s"],
     "go-per-core": [f"{GO_ETCD} -search -per-core 5000 -login none",

@@ -198,15 +198,6 @@ def volumes() -> str:
     return table("IOPS; store; applications | Rollout, s | Reading, s | Not served | Failed puts | Lost leases", rows)
 
 
-def fleet() -> str:
-    rows = []
-    for title, part in [("300", "fleet-300"), ("3,000, TLS", "fleet-3000"), ("10,000, TLS", "fleet-10000")]:
-        runs = select(part, "fleets")
-        rows.append([part, title, pair(runs, "steady_cores"), pair(runs, "peak_member_bytes", MIB),
-                     *(pair(runs, field) for field in ("lost_leases", "lost_watches", "failed_reads"))])
-    return table("Clients | Cores at rest | Peak MiB per member | Lost leases | Lost watches | Failed reads", rows)
-
-
 def split_at_limit(runs: list[Run]) -> tuple[list[Run], list[Run]]:
     """Returns the runs of a search at the highest load that lost no lease, and those at the next load."""
     lossy_load = min((run["clients_per_core"] for run in runs if run["lost_leases"]), default=math.inf)
@@ -282,7 +273,7 @@ def mirror() -> str:
 BLOCKS: dict[str, Callable[[], str]] = {
     "summary": summary, "overload": overload, "machines": machines, "peak": peak, "leader-thread": leader_thread,
     "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
-    "scale": scale, "volumes": volumes, "fleet": fleet, "go-per-core": go_per_core, "go-fleet": go_fleet,
+    "scale": scale, "volumes": volumes, "go-per-core": go_per_core, "go-fleet": go_fleet,
     "surge": surge, "failover": failover, "mirror": mirror,
 }
 

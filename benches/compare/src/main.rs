@@ -11,7 +11,6 @@ mod disk;
 mod disk_speed;
 mod distance;
 mod failover;
-mod fleet;
 mod follow;
 mod growth;
 mod kubernetes;
@@ -51,7 +50,7 @@ use crate::watch::Audience;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The last one needs root, so it runs only on request.
-const WORKLOADS: [&str; 26] = [
+const WORKLOADS: [&str; 25] = [
     "put",
     "range",
     "range1000",
@@ -73,7 +72,6 @@ const WORKLOADS: [&str; 26] = [
     "take-over",
     "failover",
     "distance",
-    "fleet",
     "neighbours",
     "nodes",
     "scale",
@@ -146,8 +144,6 @@ struct Arguments {
     json: Option<PathBuf>,
     #[command(flatten, next_help_heading = "Options of the workload `nodes`")]
     scenario: nodes::Scenario,
-    #[command(flatten, next_help_heading = "Options of the workload `fleet`")]
-    fleet: fleet::Scenario,
     #[command(flatten, next_help_heading = "Options of the workload `surge`")]
     surge: surge::SurgeOptions,
 }
@@ -159,17 +155,12 @@ enum Command {
         /// Address to listen on.
         address: std::net::SocketAddr,
     },
-    /// Runs a part of the workload `fleet`.
-    #[command(hide = true)]
-    Fleet { plan: String },
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    match &arguments.command {
-        Some(Command::Noop { address }) => return noop::serve(*address),
-        Some(Command::Fleet { plan }) => return fleet::generator::run(plan),
-        None => {}
+    if let Some(Command::Noop { address }) = &arguments.command {
+        return noop::serve(*address);
     }
     ensure!(
         arguments.seconds > 0
@@ -231,7 +222,7 @@ fn unmet_need(workload: &str, start: Start<'_>) -> Option<&'static str> {
     let has_users = start.security.auth != Auth::None;
     match workload {
         "store" | "growth" | "disk" | "scale" if start.members != 1 => Some("with one member"),
-        "distance" | "failover" | "fleet" | "leases" | "nodes" if start.members < 3 => {
+        "distance" | "failover" | "leases" | "nodes" if start.members < 3 => {
             Some("with three members or more")
         }
         // Only root may compact, and Kubernetes has no users.
@@ -303,7 +294,6 @@ async fn one_workload(
         "http" => peaks(arguments, start, &Case::HTTP, report).await?,
         "failover" => failovers(arguments, start, report).await?,
         "distance" => distances(arguments, start, report).await?,
-        "fleet" => fleets(arguments, start, report).await?,
         "surge" => surges(arguments, start, report).await?,
         "watch" => fan_outs(arguments, start, &CROWDS, report).await?,
         "steady" => fan_outs(arguments, start, &[STEADY], report).await?,
@@ -366,20 +356,6 @@ async fn distances(arguments: &Arguments, start: Start<'_>, report: &mut Report)
     for _ in 0..arguments.rounds {
         for kind in kinds(arguments, false) {
             report.distances.push(distance::measure(&kind, start, length).await?);
-        }
-    }
-    Ok(())
-}
-
-async fn fleets(arguments: &Arguments, start: Start<'_>, report: &mut Report) -> Result<()> {
-    let start = Start { limits: arguments.scenario.limits, ..start };
-    for &clients in &arguments.clients {
-        for _ in 0..arguments.rounds {
-            for kind in kinds(arguments, false) {
-                let outcome = fleet::measure(&kind, start, clients, arguments.fleet).await?;
-                eprintln!("{outcome}");
-                report.fleets.push(outcome);
-            }
         }
     }
     Ok(())

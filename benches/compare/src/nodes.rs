@@ -26,7 +26,6 @@ use kvd_tests::requests;
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
-use rustix::process::Signal;
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -360,7 +359,7 @@ async fn restart(
         return Ok(None);
     }
     sleep(length / 2).await;
-    let downtime = timeout(length / 2 + GRACE, cluster.restart_member(0, Signal::TERM)).await??;
+    let downtime = timeout(length / 2 + GRACE, cluster.restart_member(0)).await??;
     Ok(Some(downtime.as_secs_f64()))
 }
 

@@ -12,7 +12,6 @@ use crate::disk::Disk;
 use crate::disk_speed::DiskSpeed;
 use crate::distance::Distance;
 use crate::failover::Failover;
-use crate::fleet;
 use crate::follow::TakeOver;
 use crate::growth::Growth;
 use crate::leases::ManyLeases;
@@ -69,8 +68,6 @@ pub struct Report {
     pub distances: Vec<Distance>,
     /// The runs with a lease for each key.
     pub leases: Vec<ManyLeases>,
-    /// The losses of many applications while members restart.
-    pub fleets: Vec<fleet::Outcome>,
     /// The effects of neighbours on a quiet client.
     pub neighbours: Vec<Neighbour>,
     /// The loads of large Kubernetes clusters.
@@ -128,7 +125,6 @@ impl Report {
             failovers: Vec::new(),
             distances: Vec::new(),
             leases: Vec::new(),
-            fleets: Vec::new(),
             neighbours: Vec::new(),
             nodes: Vec::new(),
             peaks: Vec::new(),
@@ -229,7 +225,6 @@ impl Report {
         text.extend(self.take_overs.iter().map(|take_over| format!("\n{take_over}\n")));
         text.extend(self.scale.iter().map(|step| format!("\n{step}\n")));
         text.extend(self.leases.iter().map(|it| format!("\n{it}\n")));
-        text.extend(self.fleets.iter().map(|it| format!("\n{it}\n")));
         text.extend(self.distances.iter().map(|it| format!("\n{it}")));
         text.extend(self.failovers.iter().map(|it| format!("\n{it}\n")));
         text

@@ -74,7 +74,7 @@ impl Security {
     }
 
     /// Reports whether clients log in with a password.
-    pub fn has_passwords(self) -> bool {
+    fn has_passwords(self) -> bool {
         matches!(self.auth, Auth::Simple | Auth::Jwt)
     }
 }
@@ -208,26 +208,7 @@ impl Setup {
             .context("granting a permission")?;
         }
         auth.auth_enable(AuthEnableRequest {}).await?;
-        self.token = self.log_in(address, USER).await?;
-        Ok(())
-    }
-
-    /// Adds users with the load's role and password, until there are `count`.
-    pub async fn add_users(&self, address: &str, count: usize) -> Result<()> {
-        let identity = self.identities.as_ref().map(|(_, root)| root);
-        let token = self.log_in(address, "root").await?;
-        let mut auth = AuthClient::with_interceptor(channel(identity, address).await?, token);
-        for name in (1..count).map(user_name) {
-            let password = PASSWORD.to_owned();
-            auth.user_add(AuthUserAddRequest {
-                name: name.clone(),
-                password,
-                ..Default::default()
-            })
-            .await?;
-            auth.user_grant_role(AuthUserGrantRoleRequest { user: name, role: USER.to_owned() })
-                .await?;
-        }
+        self.token = self.log_in(address).await?;
         Ok(())
     }
 
@@ -235,26 +216,21 @@ impl Setup {
     ///
     /// Errors: when the server gives no token within a minute. Members that have just elected a
     /// leader may not know the user yet.
-    async fn log_in(&self, address: &str, user: &str) -> Result<Token> {
+    async fn log_in(&self, address: &str) -> Result<Token> {
         if !self.security.has_passwords() {
             return Ok(Token::default());
         }
         let identity = self.identities.as_ref().map(|(load, _)| load);
         let mut auth = AuthClient::new(channel(identity, address).await?);
-        let request = AuthenticateRequest { name: user.to_owned(), password: PASSWORD.to_owned() };
+        let request = AuthenticateRequest { name: USER.to_owned(), password: PASSWORD.to_owned() };
         let answer = tokio::time::timeout(Duration::from_secs(60), auth.authenticate(request));
         let token = answer.await?.context("logging in")?.into_inner().token;
         Ok(Token(Some(token.parse()?)))
     }
 }
 
-/// Returns the name of one of the load's users. Number 0 is [`USER`].
-pub fn user_name(number: usize) -> String {
-    if number == 0 { USER.to_owned() } else { format!("{USER}{number}") }
-}
-
 /// Reads the load's certificate from the folder of a [`Setup`]. The client offers only `protocol` by ALPN.
-pub fn load_identity(folder: &Path, protocol: &str) -> Result<Identity> {
+fn load_identity(folder: &Path, protocol: &str) -> Result<Identity> {
     let certificate = Issued {
         cert: fs::read_to_string(folder.join("load.pem"))?,
         key: fs::read_to_string(folder.join("load.key"))?,

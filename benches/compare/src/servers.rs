@@ -20,7 +20,6 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
-use tonic::Code;
 
 use crate::cloud::{self, Cloud};
 use crate::limits::{self, Limits};
@@ -238,11 +237,8 @@ impl Cluster {
                 let ask = async {
                     let mut kv = KvClient::new(self.connect(number).await?);
                     let request = requests::get("key/");
-                    match kv.range(request).await {
-                        // A restarted member has forgotten the token, but says so only once it serves.
-                        Err(status) if status.code() != Code::Unauthenticated => Err(status.into()),
-                        _ => anyhow::Ok(()),
-                    }
+                    kv.range(request).await?;
+                    anyhow::Ok(())
                 };
                 match tokio::time::timeout(Duration::from_secs(5), ask).await {
                     Ok(Ok(())) => break,
@@ -300,13 +296,8 @@ impl Cluster {
         self.folder.path()
     }
 
-    /// Adds users with passwords until the load has `count` of them.
-    pub async fn add_users(&self, count: usize) -> Result<()> {
-        self.setup.add_users(&self.address(0), count).await
-    }
-
     /// Returns a member's `HOST:PORT` for clients.
-    pub fn address(&self, number: usize) -> String {
+    fn address(&self, number: usize) -> String {
         let (client, _) = self.ports[number % self.ports.len()];
         format!("127.0.0.1:{client}")
     }
@@ -429,13 +420,13 @@ impl Cluster {
         Ok(start.elapsed())
     }
 
-    /// Stops one member with `signal` and starts it again. Returns the time from the signal until all members
-    /// answer linearizable reads, or refuse the token.
-    pub async fn restart_member(&mut self, number: usize, signal: Signal) -> Result<Duration> {
+    /// Stops one member with SIGTERM and starts it again. Returns the time from the signal until all members
+    /// answer linearizable reads.
+    pub async fn restart_member(&mut self, number: usize) -> Result<Duration> {
         self.check_running()?;
         let start = Instant::now();
         let process = &mut self.processes[number];
-        kill_process(Pid::from_child(process), signal)?;
+        kill_process(Pid::from_child(process), Signal::TERM)?;
         self.exited_cpu_seconds += loop {
             let seconds = process_cpu_seconds(process.id())?;
             if process.try_wait()?.is_some() {
