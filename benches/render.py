@@ -64,6 +64,15 @@ def middle(values: list[float]) -> str:
     return number(median(values))
 
 
+def highest(values: list[float]) -> str:
+    return number(max(values))
+
+
+def tenths(values: list[float]) -> str:
+    """Returns the median, rounded to one decimal place."""
+    return number(round(median(values), 1))
+
+
 def spread(values: list[float]) -> str:
     """Returns the median, and the range if the values differ."""
     low, high = number(min(values)), number(max(values))
@@ -113,25 +122,6 @@ def summary() -> str:
     rows.append(["go-per-core", "Clients per core that keep their leases through a rolling restart¹",
                  *(number(surviving_load(server, "none")) for server in SERVERS)])
     return table("Benchmark | kvd | etcd", rows)
-
-
-def surge_at_twice_capacity(server: str) -> Run:
-    for run in valid_surges("surge-get"):
-        if run["server"] == server and math.isclose(run["offered_per_second"], 2 * run["capacity"]):
-            return run
-    sys.exit(f"benches/results/surge-get.json has no valid run at twice {server}'s capacity: measure that part again")
-
-
-def timely_share(run: Run) -> str:
-    share = f"{run['timely_per_second'] / run['offered_per_second']:.0%}"
-    return "none" if share == "0%" else share
-
-
-def overload() -> str:
-    kvd = surge_at_twice_capacity("kvd")
-    etcd = surge_at_twice_capacity("etcd")
-    load = etcd["offered_per_second"] / kvd["offered_per_second"]
-    return f"{timely_share(kvd)} of the reads in time. At {load:.0%} of that load, etcd answers {timely_share(etcd)}"
 
 
 def machines() -> str:
@@ -189,13 +179,13 @@ def scale() -> str:
 
 def volumes() -> str:
     rows = []
-    for title, scene, volume in [("120; 50 MB; 200", "crowd", "p2"), ("500; 50 MB; 200", "crowd", "e2"),
-                                 ("3,000; 50 MB; 200", "crowd", "gp3"), ("500; 250 MB; 1,000", "crowd-250", "e2"),
-                                 ("3,000; 250 MB; 1,000", "crowd-250", "gp3"), ("3,000; 800 MB; 200", "large", "gp3")]:
+    for scene, volume, *setup in [("crowd", "p2", "120", "50", "200"), ("crowd", "e2", "500", "50", "200"),
+                                  ("crowd", "gp3", "3,000", "50", "200"), ("crowd-250", "e2", "500", "250", "1,000"),
+                                  ("crowd-250", "gp3", "3,000", "250", "1,000"), ("large", "gp3", "3,000", "800", "200")]:
         runs = select("volumes", "runs", scene=scene, volume=volume)
         fields = "rollout_seconds", "served_seconds", "unserved", "failed_puts", "lost_leases"
-        rows.append(["volumes", title, *(pair(runs, field) for field in fields)])
-    return table("IOPS; store; applications | Rollout, s | Reading, s | Not served | Failed puts | Lost leases", rows)
+        rows.append(["volumes", *setup, *(pair(runs, field) for field in fields)])
+    return table("IOPS | Store, MB | Applications | Rollout, s | Reading, s | Not served | Failed puts | Lost leases", rows)
 
 
 def split_at_limit(runs: list[Run]) -> tuple[list[Run], list[Run]]:
@@ -219,19 +209,22 @@ def go_per_core() -> str:
     for title, server, login in [("kvd, with passwords", "kvd", "password"), ("kvd, with client certificates", "kvd", "certificate"),
                                  ("kvd, without a login", "kvd", "none"), ("etcd, without a login", "etcd", "none")]:
         safe_runs, lossy_runs = split_at_limit(select("go-per-core", "runs", server=server, login=login))
-        losses = " and ".join(number(run["lost_leases"]) for run in lossy_runs)
+        losses = ["not tried"] * 2
+        if lossy_runs:
+            losses = [number(lossy_runs[0]["clients_per_core"]), pair(lossy_runs, "lost_leases", summarise=highest)]
         rows.append(["go-per-core", title, number(safe_runs[0]["clients_per_core"]),
                      spread([run["failed_reads"] for run in safe_runs]),
-                     middle([run["client_cpu_seconds"] / run["seconds"] for run in safe_runs]),
-                     f"{losses} at {number(lossy_runs[0]['clients_per_core'])}" if lossy_runs else "not tried"])
-    return table("Server | Clients per core | Failed reads | Cores used by the clients | Leases lost at the next step, by run", rows)
+                     middle([run["client_cpu_seconds"] / run["seconds"] for run in safe_runs]), *losses])
+    return table("Server | Clients per core | Failed reads | Cores used by the clients | First load with losses | Most leases lost there",
+                 rows)
 
 
 def go_fleet() -> str:
     runs = select("go-500", "runs")
     peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)
-    return (f"\n\nWith the [recommended CPU](sizing.md#many-clients), 500 Go clients lost {pair(runs, 'lost_leases', summarise=spread)} "
-            f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}). With 3,000 Go clients and no CPU limit, a "
+    lost_leases = number(sum(run["lost_leases"] for run in runs))
+    return (f"\n\nWith the [recommended CPU](sizing.md#many-clients), 500 clients lost {'no' if lost_leases == '0' else lost_leases} "
+            f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}). With 3,000 clients and no CPU limit, a "
             f"member's memory peaked at {peak_mib} MiB ({versions(['go-3000'])[0]}).\n")
 
 
@@ -247,7 +240,8 @@ def surge() -> str:
             remarks = "".join(f" (invalid for {run['server']}: the generator lagged)"
                               for run in runs if run not in valid_surges(part))
             rows.append([part, f"{number(rate)} {request}{remarks}", pair(runs, "capacity"), pair(runs, "timely_per_second"),
-                         pair(runs, "recovery_seconds").replace("failed", "over 8"), pair(runs, "lost_leases")])
+                         pair(runs, "recovery_seconds", summarise=tenths).replace("failed", "over 8"),
+                         pair(runs, "lost_leases")])
     image = "\n![Timely answers by offered puts](surge.svg)\n" if valid_surges("surge") else ""
     return table("Offered per second | Capacity | Timely answers | Seconds to recover | Lost leases, of 3", rows) + image
 
@@ -271,7 +265,7 @@ def mirror() -> str:
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
-    "summary": summary, "overload": overload, "machines": machines, "peak": peak, "leader-thread": leader_thread,
+    "summary": summary, "machines": machines, "peak": peak, "leader-thread": leader_thread,
     "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
     "scale": scale, "volumes": volumes, "go-per-core": go_per_core, "go-fleet": go_fleet,
     "surge": surge, "failover": failover, "mirror": mirror,
