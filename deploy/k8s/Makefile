@@ -15,7 +15,7 @@ doall: create session status
 create:
 	./create-cluster.sh $(SIZE) $(COMPONENTS)
 
-# A short version of the session in etcd's documentation.
+# A short version of the session in the tutorial that variants/document follows.
 session:
 	$(KUBECTL) exec etcd-0 --container etcd -- kvctl put message "Hello world"
 	for pod in $$(seq 0 $$(($(SIZE) - 1))); do \

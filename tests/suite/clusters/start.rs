@@ -102,7 +102,7 @@ async fn a_peer_whose_name_does_not_resolve_is_retried_until_sigterm() -> Result
     stop(member).await
 }
 
-/// Returns the command line of the etcd document's StatefulSet, with names that this machine can
+/// Returns the command line of the Kustomize variant `document`, with names that this machine can
 /// resolve. The advertised peer URL has another host name than the one in `--initial-cluster`.
 fn stateful_set(name: &str, ports: &(Port, Port), cluster: &str, data: &Path) -> Vec<String> {
     let client = ports.0.number();

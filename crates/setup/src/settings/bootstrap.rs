@@ -1,7 +1,7 @@
 //! Checks the flags about the cluster for a member without data.
 //!
 //! Names may resolve late. In a StatefulSet a pod starts before DNS knows it. And the command line
-//! in etcd's documentation advertises `http://etcd-0:2380`, where `--initial-cluster` has
+//! in `variants/document` advertises `http://etcd-0:2380`, where `--initial-cluster` has
 //! `http://etcd-0.etcd:2380`: both are the same member, because they resolve to the same address,
 //! possibly only after some seconds. So a name that does not resolve is tried again each second for
 //! 30 s.

@@ -1,4 +1,4 @@
-# Google Cloud disks, using the in-tree provisioner of Kubernetes before 1.28, as in etcd's documentation.
+# Google Cloud disks, using the in-tree provisioner of Kubernetes before 1.28.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

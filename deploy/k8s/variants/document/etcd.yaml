@@ -60,7 +60,7 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/run/etcd
-          # The document's command line, but for the name of the program and the compaction, which v2 clients
+          # The tutorial's command line, but for the name of the program and the compaction, which v2 clients
           # cannot request.
           command:
             - /bin/sh

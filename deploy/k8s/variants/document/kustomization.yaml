@@ -1,5 +1,5 @@
-# The manifests from etcd's documentation: three members in the current namespace, without probes or
-# hardening. Use them to follow that guide, and use the base for real deployments.
+# The manifests of the tutorial "Deploying a StatefulSet etcd Cluster on top of Kubernetes": three members in the
+# current namespace, without probes or hardening. Use them to follow it, and use the base for real deployments.
 #
 # They differ from the original in the API versions and selector, the image, the program name, hourly
 # compaction, the peer port's appProtocol, and an fsGroup, because the image does not run as root.

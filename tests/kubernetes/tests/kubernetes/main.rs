@@ -114,7 +114,7 @@ fn commands() -> Result<()> {
     disturbed(&mut release)
 }
 
-/// Installs the chart and the manifests of etcd's document while the name server is silent.
+/// Installs the chart and the variant `document` while the name server is silent.
 fn names_that_come_late() -> Result<Release> {
     let release = Release::build()?;
     let silent = Paused::new("dns")?;
