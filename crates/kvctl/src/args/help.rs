@@ -26,9 +26,9 @@ Examples:
 /// Names of commands are padded to at least this width.
 const COMMAND_NAME_WIDTH_MIN: usize = 11;
 
-/// The commands under the help heading "Everyday commands". etcdctl does not have them, so an ambiguous
-/// abbreviation selects an etcdctl command in preference to these.
-const EVERYDAY_COMMANDS: &[&str] = &[
+/// Commands that etcdctl does not have. An ambiguous abbreviation selects another command in preference to
+/// these.
+const KVCTL_ONLY_COMMANDS: &[&str] = &[
     "apply",
     "certs",
     "cp",
@@ -50,8 +50,13 @@ const EVERYDAY_COMMANDS: &[&str] = &[
 ];
 
 /// The headings in `kvctl --help`, each with the commands that are listed under it.
-const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
+const COMMAND_GROUPS: [(&str, &[&str]); 8] = [
     ("Key-value commands", &["compaction", "del", "get", "lease", "put", "txn", "watch"]),
+    (
+        "Browsing and editing commands",
+        &["apply", "cp", "edit", "export", "find", "import", "mv", "tree"],
+    ),
+    ("History commands", &["diff", "history", "revert"]),
     (
         "Cluster maintenance commands",
         &[
@@ -59,6 +64,7 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
             "autopilot",
             "backup",
             "defrag",
+            "doctor",
             "downgrade",
             "endpoint",
             "follow",
@@ -66,13 +72,26 @@ const COMMAND_GROUPS: [(&str, &[&str]); 6] = [
             "mirror",
             "move-leader",
             "snapshot",
+            "top",
             "upgrade",
         ],
     ),
-    ("Everyday commands", EVERYDAY_COMMANDS),
     ("Concurrency commands", &["elect", "lock"]),
-    ("Authentication commands", &["auth", "role", "user"]),
-    ("Utility commands", &["check", "completion", "help", "make-mirror", "options", "version"]),
+    ("Authentication commands", &["auth", "certs", "role", "user"]),
+    ("Multi-tenancy commands", &["limit", "quota"]),
+    (
+        "Utility commands",
+        &[
+            "check",
+            "completion",
+            "help",
+            "make-mirror",
+            "options",
+            "playground",
+            "profile",
+            "version",
+        ],
+    ),
 ];
 
 /// Returns the chain of commands that the words select, from the root to the subcommand.
@@ -136,7 +155,7 @@ fn find_subcommand<'c>(command: &'c Command, word: &str) -> Option<&'c Command> 
 }
 
 fn is_kvctl_only(name: &str) -> bool {
-    EVERYDAY_COMMANDS.contains(&name) || name == "replace"
+    KVCTL_ONLY_COMMANDS.contains(&name) || name == "replace"
 }
 
 pub(super) fn flag_takes_value(path: &[&Command], word: &str) -> bool {
