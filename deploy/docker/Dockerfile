@@ -31,8 +31,11 @@ RUN deploy/linux/notices /out/usr/share/doc/kvd && \
 
 FROM docker.io/library/busybox:1.37.0-glibc AS shell
 
+# Of this image, the programs need only libgcc_s. It also has OpenSSL, which would fail vulnerability scans.
+FROM gcr.io/distroless/cc-debian13:nonroot AS libgcc
+
 # Contains only the programs, system libraries, public CA certificates and a user account.
-FROM gcr.io/distroless/cc-debian13:nonroot AS bare
+FROM gcr.io/distroless/base-nossl-debian13:nonroot AS bare
 ARG VERSION=0.11.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvd" \
@@ -40,6 +43,10 @@ LABEL org.opencontainers.image.title="kvd" \
       org.opencontainers.image.licenses="Apache-2.0" \
       org.opencontainers.image.version="$VERSION" \
       org.opencontainers.image.revision="$REVISION"
+# The library, its licence, and the package records by which image scanners recognise it.
+COPY --from=libgcc /usr/lib/*-linux-gnu/libgcc_s.so.1 /usr/lib/
+COPY --from=libgcc /usr/share/doc/gcc-14-base/ /usr/share/doc/gcc-14-base/
+COPY --from=libgcc /var/lib/dpkg/status.d/*gcc* /var/lib/dpkg/status.d/
 COPY --from=build /out/ /
 # Makes kvd check that its data is on a volume.
 ENV KVD_IN_IMAGE=1

@@ -26,6 +26,15 @@ import_image() {
 # base_image DOCKERFILE STAGE
 base_image() { sed -n "s/^FROM \(.*\) AS $2$/\1/p" "$1"; }
 
+# import_distroless DOCKERFILE STAGE: creates the stage's base image, which lacks libgcc_s, and the image that supplies it.
+import_distroless() {
+  local records=(/usr/share/doc/gcc-14-base/copyright /var/lib/dpkg/status.d/libgcc-s1)
+  mkdir -p "${records[@]%/*}"
+  touch "${records[@]}"
+  import_image "$(base_image "$1" libgcc)" /usr/lib/x86_64-linux-gnu/libgcc_s.so.1 "${records[@]}"
+  import_image "$(base_image "$1" "$2")" /lib/x86_64-linux-gnu/libm.so.6
+}
+
 start_docker() {
   ip link add dummy0 up type dummy
   ip address add 10.0.0.1/24 dev dummy0
