@@ -29,7 +29,11 @@ jobs:
           curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
-      - run: make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters hogs proxies" ETCD="$RUNNER_TEMP/etcd"
+      # Ubuntu 24.04 restricts user namespaces, so only root can run the tests that need namespaces.
+      - run: >-
+          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
+          TEST_NEEDS="namespaces,time namespaces,tmpfs,nginx"
+          make nightly NIGHTLY="test sim parity damage fuzz model slow-clusters hogs proxies" ETCD="$RUNNER_TEMP/etcd"
 
   cpus:
     strategy:
@@ -43,7 +47,12 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
-      - run: make nightly NIGHTLY=test-cpus-${{ matrix.count }}
+      - run: sudo apt-get update && sudo apt-get install -y nginx-light
+      # Ubuntu 24.04 restricts user namespaces, so only root can run the tests that need namespaces.
+      - run: >-
+          sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
+          TEST_NEEDS="namespaces,time namespaces,tmpfs,nginx"
+          make nightly NIGHTLY=test-cpus-${{ matrix.count }}
 
   growth:
     runs-on: ubuntu-24.04
