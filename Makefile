@@ -1,4 +1,5 @@
-# What people and CI run; `make help` lists the targets. `make verify` only reads; `make fix` writes.
+# What people and CI run; `make help` lists the targets under the `##@` headings.
+# `make verify` only reads; `make fix` writes.
 
 CARGO ?= cargo
 PYTHON ?= python3
@@ -13,11 +14,90 @@ BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or 
 
 .PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs incidents volumes proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
+##@ Everyday work
+
 build: ## Build kvd and kvctl in target/release (the default)
 	$(CARGO) build --release -p kvd -p kvctl
 
+# Three members on loopback until Ctrl-C; their data stays in .cluster/.
+cluster: build ## Start three members on loopback
+	@KVD_BIN="$(BUILD_DIR)/release/kvd" deploy/local/cluster.sh
+
+clean-cluster: ## Delete their data
+	rm -rf .cluster
+
+# The unit tests and a few tests of the programs, unoptimised.
+quick-test: ## Run the unit tests and a few tests of the programs
+	$(CARGO) quick-test $(TEST_ARGS)
+
+# Rebuilds the programs and runs one suite, or a part of it: make suite SUITE=clients TEST=watch::
+# Built together with the suite, the dependencies keep the features that they have in `make test`.
+suite: ## Run one suite: SUITE=clients TEST=watch::
+	@test -n "$(SUITE)" || { echo "specify a suite from tests/README.md: make suite SUITE=clusters"; exit 1; }
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test $(SUITE)
+	KVD_MUST_RUN=1 $(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
+
+# With the tests that need more than Rust, if this machine has it.
+test: ## Run all tests whose requirements this machine meets
+	$(TEST_ENV) $(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
+
+fix: ## Format, apply clippy's suggestions and regenerate files
+	$(CARGO) fmt --all
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
+	KVD_BLESS=1 $(CARGO) test -q -p kvd-setup --test golden
+	benches/render.py
+	@if command -v typos >/dev/null; then typos --write-changes; fi
+
+# What `.ci/run` checks first.
+verify: tidy lint ## Check formatting, lints, tests and documentation
+	$(CARGO) fmt --all --check
+	$(CARGO) clippy --workspace --all-targets -- -D warnings
+	$(MAKE) test
+	$(MAKE) doc
+
 help: ## List these targets
-	@awk -F ':.*## ' '/^[a-z].*:.*## / { printf "%-25s %s\n", $$1, $$2 }' Makefile
+	@awk -F ':.*## ' '/^##@ / { printf "%s%s\n", gap, substr($$0, 5); gap = "\n" } \
+		/^[a-z].*:.*## / { printf "  %-25s %s\n", $$1, $$2 }' Makefile
+
+##@ Checks
+
+# Rules of CONTRIBUTING.md that no other tool knows, unused dependencies, spelling.
+tidy: ## Check the layout rules and spelling
+	.ci/tidy
+	.ci/client-api
+	tests/planted/run --check
+	benches/render.py --check
+	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
+
+# The licences of dependencies, and shell, Python and JavaScript files. Requires micromamba.
+lint: ## Check licences and scripts
+	.ci/lint
+
+# With --examples the dependencies have the features of clippy's run, so they are not checked again. The other
+# programs have the names of their libraries.
+doc: ## Build the API documentation
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items \
+		--lib --examples --bin kvctl --bin kvd-bench-compare --bin kvd-bench-micro
+
+# deploy/: requires helm, kubectl or kustomize, and the Python packages of .ci/manifests.txt.
+manifests: ## Validate the manifests and the chart
+	$(PYTHON) .ci/manifests --self-test
+	$(PYTHON) .ci/manifests
+	$(PYTHON) .ci/chart
+
+# Known vulnerabilities in dependencies. Requires cargo-deny and access to RustSec's database on GitHub.
+advisories: ## Check dependencies for known vulnerabilities
+	$(CARGO) deny --workspace --locked check advisories
+
+# Breaking changes in kvd-client since the last release. Requires cargo-semver-checks and the full history.
+semver: ## Check kvd-client for breaking changes
+	$(CARGO) semver-checks -p kvd-client --release-type patch --baseline-rev "$$(sed -n 's/^commit=//p' .ci/released)"
+
+# Packages the crates as for a registry, and builds a project outside of the repository against kvd-client.
+package: ## Package kvd-client, and build a project against it
+	.ci/package
+
+##@ Release builds
 
 ifdef TARGET
 # Cargo does not look for the linker of another machine: aarch64-linux-gnu-gcc.
@@ -47,74 +127,7 @@ dist: ## Build the archive, the packages and the chart in dist/
 chart: ## Build the Helm chart in dist/
 	deploy/helm/build --out dist
 
-# Packages the crates as for a registry, and builds a project outside of the repository against kvd-client.
-package: ## Package kvd-client, and build a project against it
-	.ci/package
-
-# With the tests that need more than Rust, if this machine has it.
-test: ## Run all tests whose requirements this machine meets
-	$(TEST_ENV) $(CARGO) test --workspace $(RUNNER) --no-fail-fast $(TEST_ARGS)
-
-# The same tests, with members that see 1 or 64 CPUs.
-test-cpus-1 test-cpus-64: test-cpus-%: ## Run them with members that see 1 or 64 CPUs
-	TEST_CPUS=$* $(MAKE) test TEST_ENV=
-
-# The unit tests and a few tests of the programs, unoptimised.
-quick-test: ## Run the unit tests and a few tests of the programs
-	$(CARGO) quick-test $(TEST_ARGS)
-
-# Rebuilds the programs and runs one suite, or a part of it: make suite SUITE=clients TEST=watch::
-# Built together with the suite, the dependencies keep the features that they have in `make test`.
-suite: ## Run one suite: SUITE=clients TEST=watch::
-	@test -n "$(SUITE)" || { echo "specify a suite from tests/README.md: make suite SUITE=clusters"; exit 1; }
-	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test $(SUITE)
-	KVD_MUST_RUN=1 $(CARGO) test --workspace $(RUNNER) --test $(SUITE) -- $(TEST) $(TEST_ARGS)
-
-# What `.ci/run` checks first.
-verify: tidy lint ## Check formatting, lints, tests and documentation
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --workspace --all-targets -- -D warnings
-	$(MAKE) test
-	$(MAKE) doc
-
-# Rules of CONTRIBUTING.md that no other tool knows, unused dependencies, spelling.
-tidy: ## Check the layout rules and spelling
-	.ci/tidy
-	.ci/client-api
-	tests/planted/run --check
-	benches/render.py --check
-	@if command -v typos >/dev/null; then typos; else echo "typos is missing: pip install typos"; fi
-
-# The licences of dependencies, and shell, Python and JavaScript files. Requires micromamba.
-lint: ## Check licences and scripts
-	.ci/lint
-
-# Known vulnerabilities in dependencies. Requires cargo-deny and access to RustSec's database on GitHub.
-advisories: ## Check dependencies for known vulnerabilities
-	$(CARGO) deny --workspace --locked check advisories
-
-# Breaking changes in kvd-client since the last release. Requires cargo-semver-checks and the full history.
-semver: ## Check kvd-client for breaking changes
-	$(CARGO) semver-checks -p kvd-client --release-type patch --baseline-rev "$$(sed -n 's/^commit=//p' .ci/released)"
-
-# deploy/: requires helm, kubectl or kustomize, and the Python packages of .ci/manifests.txt.
-manifests: ## Validate the manifests and the chart
-	$(PYTHON) .ci/manifests --self-test
-	$(PYTHON) .ci/manifests
-	$(PYTHON) .ci/chart
-
-# With --examples the dependencies have the features of clippy's run, so they are not checked again. The other
-# programs have the names of their libraries.
-doc: ## Build the API documentation
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --workspace --no-deps --document-private-items \
-		--lib --examples --bin kvctl --bin kvd-bench-compare --bin kvd-bench-micro
-
-fix: ## Format, apply clippy's suggestions and regenerate files
-	$(CARGO) fmt --all
-	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
-	KVD_BLESS=1 $(CARGO) test -q -p kvd-setup --test golden
-	benches/render.py
-	@if command -v typos >/dev/null; then typos --write-changes; fi
+##@ Tests with other programs
 
 # Clients that others wrote, and the quick starts of the manual.
 # Requires protoc, etcdctl (Debian: protobuf-compiler, etcd-client), jq, Go, Maven, pip, npm and Chromium.
@@ -141,6 +154,38 @@ openapi: ## Check the OpenAPI document against a member
 	$(CARGO) test --workspace --no-run
 	$(PYTHON) tests/foreign/openapi "$(BUILD_DIR)/debug/kvd" $(or $(EXAMPLES),100) $(or $(SEED),1)
 
+# The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
+parity: ## Compare behaviour with etcd 3.7: ETCD=FOLDER/etcd
+	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \
+		{ echo "name the program etcd of version 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
+	$(CARGO) test --workspace --no-run
+	KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))" KVD_SEED=$(RUN_SEED) \
+		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
+
+# kvctl keeps a watch, a lease and a lock through idle timeouts, crashes and a rolling restart. Requires haproxy and nginx.
+proxies: ## Run kvctl behind HAProxy and nginx
+	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test clients
+	$(CARGO) test --workspace --test clients -- --include-ignored proxies:: $(TEST_ARGS)
+
+# Manifests and chart on a real Kubernetes cluster on this machine, as root. Requires containerd, runc,
+# containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, etcd-server, and in PATH the
+# programs of conda-forge's kubernetes-server, kubernetes-node, kubernetes-client, kubernetes-helm and coredns.
+# Then kubeadm installs two control planes on kvd.
+# STEPS=20 SEED=42 makes that many random steps. KVD_RELEASED=FOLDER updates the pods from older programs.
+kubernetes: ## Run the deployment scenarios on a real cluster
+	$(CARGO) test --workspace --no-run
+	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) KVD_SEED=$(RUN_SEED) \
+		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
+		--skip control_plane:: $(if $(KVD_RELEASED),,--skip released)
+
+# Two control planes share three members, and one of them floods. Needs kube-apiserver, kube-controller-manager
+# and kubectl.
+tenants: ## Run two control planes on one cluster
+	$(CARGO) test --workspace --no-run
+	$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored fills_its_quota
+
+##@ Benchmarks
+
 # Against etcd: make compare ETCD=path-to-an-etcd-binary [COMPARE_ARGS="--seconds 3 …"]
 # One build, because two would compile the shared crates with different features.
 compare: ## Benchmark kvd and etcd: ETCD=FOLDER/etcd
@@ -158,6 +203,8 @@ benchmarks: ## Measure and rewrite the manual's figures: ETCD=FOLDER/etcd
 	benches/measure.py --etcd "$(ETCD)" --compare "$(BUILD_DIR)/release/kvd-bench-compare" \
 		--programs "$(BUILD_DIR)/$(if $(LLVM_PROFDATA),dist,release)" \
 		$(if $(LLVM_PROFDATA),--label "VERSION with PGO") $(PARTS)
+
+##@ Tests with faults and long runs
 
 # Whole members on simulated time, network and disk: make sim SEEDS=1000 runs so many fresh seeds, and
 # make sim SEED=42 replays one. With TWICE=1 each seed runs twice, and fails if its runs differ. TEST names
@@ -200,32 +247,10 @@ elections: programs ## Count unnecessary elections on a bad network
 		KVD_ELECTIONS_SECONDS=$$(($(or $(MINUTES),60) * 60)) KVD_SEED=$(RUN_SEED) \
 		$(CARGO) test -p kvd-tests --test slow_network -- --nocapture --ignored elections::
 
-# Manifests and chart on a real Kubernetes cluster on this machine, as root. Requires containerd, runc,
-# containernetworking-plugins, iptables, conntrack, busybox-static, nginx-light, etcd-client, etcd-server, and in PATH the
-# programs of conda-forge's kubernetes-server, kubernetes-node, kubernetes-client, kubernetes-helm and coredns.
-# Then kubeadm installs two control planes on kvd.
-# STEPS=20 SEED=42 makes that many random steps. KVD_RELEASED=FOLDER updates the pods from older programs.
-kubernetes: ## Run the deployment scenarios on a real cluster
-	$(CARGO) test --workspace --no-run
-	$(if $(STEPS),KVD_KUBERNETES_STEPS=$(STEPS)) KVD_SEED=$(RUN_SEED) \
-		$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored --test-threads 1 \
-		--skip control_plane:: $(if $(KVD_RELEASED),,--skip released)
-
-# Two control planes share three members, and one of them floods. Needs kube-apiserver, kube-controller-manager
-# and kubectl.
-tenants: ## Run two control planes on one cluster
-	$(CARGO) test --workspace --no-run
-	$(CARGO) test --workspace --test kubernetes -- --nocapture --ignored fills_its_quota
-
 # Clients hog the memory of three members in eleven ways, each alone and all at once. No member may pass its cap.
 hogs: ## Test the memory cap with greedy clients
 	$(CARGO) test --workspace --no-run
 	$(CARGO) test --workspace --test clients -- --nocapture --ignored hogs::
-
-# kvctl keeps a watch, a lease and a lock through idle timeouts, crashes and a rolling restart. Requires haproxy and nginx.
-proxies: ## Run kvctl behind HAProxy and nginx
-	$(CARGO) build --workspace --bin kvd --bin kvctl --bin kvutl --test clients
-	$(CARGO) test --workspace --test clients -- --include-ignored proxies:: $(TEST_ARGS)
 
 # Causes common incidents on three members, and grades `kvctl doctor`: make incidents NAMES="packet-loss cpu-limit".
 # Requires root, nft, openssl, faketime and a CPU cgroup.
@@ -259,14 +284,6 @@ year: ## Run a cluster for a simulated year
 	$(CARGO) test --workspace --test faults -- --nocapture --ignored --test-threads 1 \
 		backup::year:: backup::long_histories::
 
-# The same scenes and random requests on kvd and on etcd 3.7: make parity ETCD=FOLDER/etcd. Requires strace.
-parity: ## Compare behaviour with etcd 3.7: ETCD=FOLDER/etcd
-	@test -x "$(filter %/etcd,$(abspath $(ETCD)))" || \
-		{ echo "name the program etcd of version 3.7: make parity ETCD=FOLDER/etcd"; exit 1; }
-	$(CARGO) test --workspace --no-run
-	KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))" KVD_SEED=$(RUN_SEED) \
-		$(CARGO) test --workspace --test clients -- --nocapture --ignored --test-threads 1 parity::
-
 # Runs each fuzz target, or those in FUZZ_TARGETS. Requires cargo-fuzz and a nightly compiler.
 # kvd has no unsafe code, so the faster leak sanitizer suffices. It also lets libFuzzer detect huge allocations.
 FUZZ_TARGETS ?= $(basename $(notdir $(wildcard fuzz/fuzz_targets/*.rs)))
@@ -284,6 +301,22 @@ model: ## Verify the Spin model
 # Plants each bug of tests/planted in a scratch copy, and reports which check finds it.
 planted: ## Report which check finds each planted bug
 	tests/planted/run $(PATCHES)
+
+# The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
+# Set NIGHTLY to run only some of them.
+NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model oldest-rust try-packages \
+	slow-clusters hogs proxies incidents growth year planted aarch64 portable machine
+# Only `test` gets these counts, because they would take too long under emulation.
+NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3 \
+	KVD_UNDO_SEEDS=500
+nightly: ## Run the checks that take too long for CI: ETCD=FOLDER/etcd
+	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
+		$(MAKE) --keep-going TWICE=1 TEST_ENV="$(NIGHTLY_COUNTS)" $(NIGHTLY)
+
+##@ Tests on other platforms
+
+test-cpus-1 test-cpus-64: test-cpus-%: ## Run all tests with members that see 1 or 64 CPUs
+	TEST_CPUS=$* $(MAKE) test TEST_ENV=
 
 # The package under systemd, Docker, Swarm, NFS and power cuts, in a virtual machine: make machine JOBS="nfs power".
 # Requires qemu-system-x86 and e2fsprogs. The first run builds the machine, which requires root, mmdebstrap and micromamba.
@@ -307,21 +340,3 @@ oldest-rust: ## Check the programs with the oldest supported Rust
 try-packages: ## Install, upgrade and remove the packages
 	$(CARGO) test --workspace --no-run
 	.ci/dist "$(BUILD_DIR)/debug"
-
-# The random tests with seeds that CI has not tried, and the checks that take too long for CI: make nightly ETCD=….
-# Set NIGHTLY to run only some of them.
-NIGHTLY ?= test test-cpus-1 test-cpus-64 sim parity damage fuzz model oldest-rust try-packages \
-	slow-clusters hogs proxies incidents growth year planted aarch64 portable machine
-# Only `test` gets these counts, because they would take too long under emulation.
-NIGHTLY_COUNTS ?= KVD_HISTORIES=10000 KVD_SEEDS=11 KVD_SIM_SEEDS=2 KVD_BOOTSTRAP_RUNS=5 KVD_DAMAGES=3 \
-	KVD_UNDO_SEEDS=500
-nightly: ## Run the checks that take too long for CI: ETCD=FOLDER/etcd
-	KVD_SEED=$(RUN_SEED) PROPTEST_RNG_SEED=$(RUN_SEED) $(if $(ETCD),KVD_ETCD_BIN="$(dir $(abspath $(ETCD)))") \
-		$(MAKE) --keep-going TWICE=1 TEST_ENV="$(NIGHTLY_COUNTS)" $(NIGHTLY)
-
-# Three members on loopback until Ctrl-C; their data stays in .cluster/.
-cluster: build ## Start three members on loopback
-	@KVD_BIN="$(BUILD_DIR)/release/kvd" deploy/local/cluster.sh
-
-clean-cluster: ## Delete their data
-	rm -rf .cluster
