@@ -20,6 +20,8 @@ const BACKUP: &str = include_str!("../../../../docs/backup.md");
 const MIGRATION: &str = include_str!("../../../../docs/migration.md");
 const RUNBOOKS: &str = include_str!("../../../../docs/runbooks.md");
 const SNAPSHOT_RESTORE: &str = "Restore a cluster from a snapshot";
+/// Unlike a temporary file's random name, this one cannot contain a member's name, such as `m1`.
+const KEY_FILE: &str = "/etc/kvd/backup.key";
 const FILL: &str = "kvctl put app/color blue; kvctl user add root:pw; kvctl auth enable";
 
 /// Returns the code blocks below a heading.
@@ -59,6 +61,7 @@ impl Machines {
             fs::create_dir(machines.path(index, ""))?;
             let text = machines.localize(index, &format!("{own}#{common}bcrypt-cost: 4\n"));
             fs::write(machines.path(index, "kvd.yaml"), text)?;
+            fs::write(machines.localize(index, KEY_FILE), "7".repeat(64))?;
         }
         Ok(machines)
     }
@@ -70,6 +73,7 @@ impl Machines {
             machines.set(index, settings)?;
         }
         machines.run_on_all("systemctl start kvd")?;
+        machines.wait_ready(0).await?;
         machines.retry("kvctl get app/color").await?;
         machines.run(0, FILL)?;
         machines.check().await?;
@@ -228,7 +232,8 @@ impl Machines {
     fn drill(&self, flags: &str) -> Result<String> {
         let [drill] = blocks(BACKUP, "Drill")?;
         let spare = Member::new("drill", &self.site.folder().join("drill"))?;
-        let script = drill
+        // After a failure, the member would keep the output open, and the test would hang.
+        let script = format!("trap '[ $? = 0 ] || kill $!' EXIT\n{drill}")
             .replace("restore s3://bucket/prod", &format!("restore s3://bucket/prod {flags}"))
             .replace("127.0.0.1:12379", &spare.client_address())
             .replace("127.0.0.1:12380", &spare.peer_address());
@@ -308,12 +313,9 @@ async fn a_snapshot_is_restored_after_a_quorum_loss_has_made_the_files_differ() 
 
 #[tokio::test]
 async fn each_procedure_recovers_twice_and_the_drill_works_after_each() -> Result<()> {
-    let key = tempfile::NamedTempFile::new()?;
-    fs::write(&key, "7".repeat(64))?;
-    let key_flag = format!("--backup-key-file={}", key.path().display());
+    let key_flag = format!("--backup-key-file={KEY_FILE}");
     let settings = format!(
-        "backup-to: s3://bucket/prod\nbackup-interval: 200ms\nbackup-key-file: {}\nstrict-reconfig-check: false",
-        key.path().display()
+        "backup-to: s3://bucket/prod\nbackup-interval: 200ms\nbackup-key-file: {KEY_FILE}\nstrict-reconfig-check: false"
     );
     let mut machines = Machines::start(&settings).await?;
     let procedures = [Procedure::RestoreFrom, Procedure::Kvutl, Procedure::Snapshot];
