@@ -12,7 +12,7 @@ RUNNER := --config 'target."cfg(all())".runner=["$(CURDIR)/.ci/test-program"]'
 # Not `realpath -m`, which macOS lacks.
 BUILD_DIR = $(if $(filter /%,$(firstword $(CARGO_TARGET_DIR))),,$(CURDIR)/)$(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks sim sim-disk damage robustness elections kubernetes tenants hogs incidents volumes proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable oldest-rust try-packages quick-test nightly soak cluster clean-cluster
+.PHONY: build help programs programs-pgo dist chart package test test-cpus-1 test-cpus-64 suite verify fix tidy lint advisories semver manifests doc foreign eetcd openapi compare benchmarks regressions sim sim-disk damage robustness elections kubernetes tenants hogs incidents volumes proxies year slow-clusters growth parity fuzz model planted machine aarch64 portable oldest-rust try-packages quick-test nightly soak cluster clean-cluster
 
 ##@ Everyday work
 
@@ -203,6 +203,18 @@ benchmarks: ## Measure and rewrite the manual's figures: ETCD=FOLDER/etcd
 	benches/measure.py --etcd "$(ETCD)" --compare "$(BUILD_DIR)/release/kvd-bench-compare" \
 		--programs "$(BUILD_DIR)/$(if $(LLVM_PROFDATA),dist,release)" \
 		$(if $(LLVM_PROFDATA),--label "VERSION with PGO") $(PARTS)
+
+# Lists the costs that have grown since the last release, or since BASELINE=COMMIT. Requires root, Go, openssl, FUSE and
+# loop devices. WORKLOADS="connections fleet" runs only those. To skip the builds, call benches/regressions.py.
+regressions: BASELINE ?= $(shell sed -n 's/^commit=//p' .ci/released)
+regressions: BASELINE_DIR = $(BUILD_DIR)/baseline/$(shell git rev-parse --verify "$(BASELINE)^{commit}")
+regressions: ## Compare CPU time, memory, threads and requests with the last release
+	git cat-file -e "$(BASELINE)^{commit}"
+	mkdir -p "$(BASELINE_DIR)"
+	git archive "$(BASELINE)" | tar -x -C "$(BASELINE_DIR)"
+	cd "$(BASELINE_DIR)" && $(CARGO) build --release --locked --target-dir target -p kvd -p kvctl -p kvutl
+	$(CARGO) build --release -p kvd -p kvctl -p kvutl
+	benches/regressions.py "$(BASELINE_DIR)/target/release" "$(BUILD_DIR)/release" $(WORKLOADS)
 
 ##@ Tests with faults and long runs
 

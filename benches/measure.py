@@ -21,6 +21,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parent.parent
 OLDEST_ETCD = (3, 7, 5)
+# The members must not inherit the settings of a real cluster.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KVD", "KVCTL", "ETCD"))}
 
 KVD_ONLY = "{compare} --json {json} --kvd {programs}/kvd"
 BOTH = KVD_ONLY + " --etcd {etcd}"
@@ -28,6 +30,8 @@ SURGE = "--members 3 --workloads surge --rounds 1 --seconds 9"
 GO_KVD = "go -C benches/fleet run . -server {programs}/kvd"
 GO_ETCD = "go -C benches/fleet run . -server {etcd}"
 MIRROR = "benches/mirror.py {programs} {etcd}"
+# The code was tuned with the sweep's default sizes and seed, so the figures use others.
+SWEEP = "go -C benches/sweep run . -n 80000 -value 300 -seed 7"
 CROWDS = "crowd:p2 crowd:e2 crowd:gp3 crowd-250:e2 crowd-250:gp3"
 
 
@@ -50,6 +54,7 @@ PARTS = {
     "go-3000": [f"{GO_KVD} -clients 3000 -pause 10s"],
     "go-per-core": [f"{GO_ETCD} -search -per-core 5000 -login none",
                     *(f"{GO_KVD} -search -per-core 14000 -login {login}" for login in ("none", "certificate", "password"))],
+    "sweep": [f"{SWEEP} -server {server}" for server in ("{etcd}", "{programs}/kvd")],
     "volumes": [f"benches/volumes/run.py {{etcd}} {CROWDS}", f"benches/volumes/run.py {{programs}}/kvd {CROWDS} large:gp3"],
     # The parts that write gigabytes come last, because the disk stays slow for a while.
     "mirror": [f"{MIRROR} {options}" for options in ("--members 3", "--members 3 --slow-syncs", "--mib 1024")],
@@ -76,18 +81,16 @@ def measure(commands: list[str], options: argparse.Namespace) -> dict[str, Any]:
                               "machine": describe_machine(), "versions": [f"kvd: {kvd}"]}
     if "{etcd}" in commands[0]:
         result["versions"].append(f"etcd: {read_version(options.etcd)}")
-    # The members must not inherit the settings of a real cluster.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("KVD", "KVCTL", "ETCD"))}
     started = time.monotonic()
     for command in commands:
         with tempfile.NamedTemporaryFile() as report:
             words = [word.format(json=report.name, **vars(options)) for word in command.split()]
             print("+", *words, flush=True)
             if "{json}" in command:
-                subprocess.run(words, cwd=ROOT, env=environment, check=True)
+                subprocess.run(words, cwd=ROOT, env=ENVIRONMENT, check=True)
                 result |= {name: value for name, value in json.load(report).items() if value}
             else:
-                output = subprocess.check_output(words, cwd=ROOT, env=environment)
+                output = subprocess.check_output(words, cwd=ROOT, env=ENVIRONMENT)
                 result.setdefault("runs", []).extend(map(json.loads, output.splitlines()))
     return result | {"elapsed_seconds": round(time.monotonic() - started)}
 
@@ -98,8 +101,8 @@ def parse_options() -> argparse.Namespace:
 
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("parts", nargs="*", default=list(PARTS), help=f"by default, all of {', '.join(PARTS)}")
-    parser.add_argument("--etcd", type=absolute, required=True, help="the etcd binary")
-    parser.add_argument("--programs", type=absolute, default=ROOT / "target/release", help="directory with kvd and kvctl")
+    parser.add_argument("--etcd", type=absolute, required=True, help="the etcd binary, beside etcdctl and etcdutl")
+    parser.add_argument("--programs", type=absolute, default=ROOT / "target/release", help="directory with kvd, kvctl and kvutl")
     parser.add_argument("--compare", type=absolute, help="kvd-bench-compare, if it is not in that directory")
     parser.add_argument("--label", default="VERSION", help="kvd's version in the tables, such as 'VERSION with PGO'")
     options = parser.parse_args()

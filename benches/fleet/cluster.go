@@ -26,15 +26,17 @@ type member struct {
 	name, clientURL, peerURL string
 	process                  *exec.Cmd
 	cgroup                   string
+	cpuTime                  time.Duration // of the member's processes that have exited
 }
 
 type cluster struct {
-	directory string
-	trust     *tls.Config
-	members   []*member
-	product   string  // kvd or etcd
-	cores     float64 // each member's CPU limit, or 0 for none
-	peakBytes int64   // the most resident memory that any member has had
+	directory   string
+	trust       *tls.Config
+	members     []*member
+	product     string  // kvd or etcd
+	cores       float64 // each member's CPU limit, or 0 for none
+	peakBytes   int64   // the most resident memory that any member has had
+	peakThreads int64
 }
 
 // freeAddresses avoids the ports that the kernel gives to connections, so that a restarting member keeps its own.
@@ -170,19 +172,21 @@ func (m *member) limitCPU(cores float64) error {
 	return os.WriteFile(filepath.Join(cgroup, "cgroup.procs"), fmt.Append(nil, m.process.Process.Pid), 0)
 }
 
-// notePeakMemory must be called before a member stops. Its final resource usage would include this program's memory.
-func (c *cluster) notePeakMemory() error {
+// notePeaks must be called before a member stops. Its final resource usage would include this program's memory.
+func (c *cluster) notePeaks() error {
 	for _, m := range c.members {
 		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", m.process.Process.Pid))
 		if err != nil {
 			return err
 		}
-		_, rest, _ := strings.Cut(string(status), "VmHWM:")
-		var kibibytes int64
-		if _, err := fmt.Sscan(rest, &kibibytes); err != nil {
+		_, memory, _ := strings.Cut(string(status), "VmHWM:")
+		_, threadCount, _ := strings.Cut(string(status), "Threads:")
+		var kibibytes, threads int64
+		if errors.Join(errorOf(fmt.Sscan(memory, &kibibytes)), errorOf(fmt.Sscan(threadCount, &threads))) != nil {
 			return fmt.Errorf("%s has exited: its status has no peak memory", m.name)
 		}
 		c.peakBytes = max(c.peakBytes, kibibytes<<10)
+		c.peakThreads = max(c.peakThreads, threads)
 	}
 	return nil
 }
@@ -218,6 +222,9 @@ func (m *member) stop(signal syscall.Signal) error {
 	// etcd ends by raising the signal again.
 	var exit *exec.ExitError
 	err := process.Wait()
+	if state := process.ProcessState; state != nil {
+		m.cpuTime += state.UserTime() + state.SystemTime()
+	}
 	if err == nil || errors.As(err, &exit) && exit.Sys().(syscall.WaitStatus).Signal() == signal {
 		return nil
 	}
@@ -225,7 +232,7 @@ func (m *member) stop(signal syscall.Signal) error {
 }
 
 func (c *cluster) restart(ctx context.Context, m *member) error {
-	if err := errors.Join(c.notePeakMemory(), m.stop(syscall.SIGTERM), ctx.Err()); err != nil {
+	if err := errors.Join(c.notePeaks(), m.stop(syscall.SIGTERM), ctx.Err()); err != nil {
 		return err
 	}
 	if err := c.spawn(m); err != nil {

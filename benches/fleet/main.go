@@ -63,6 +63,9 @@ type result struct {
 	Seconds          float64 `json:"seconds"`
 	ClientCPUSeconds float64 `json:"client_cpu_seconds"`
 	PeakMemberBytes  int64   `json:"peak_member_bytes"`
+	PeakThreads      int64   `json:"peak_threads"`
+	// The CPU time of all members, from their first start.
+	MemberCPUSeconds float64 `json:"member_cpu_seconds"`
 }
 
 func ownCPUTime() (time.Duration, error) {
@@ -217,7 +220,7 @@ func run(ctx context.Context, clientsPerCore int) (survived bool, err error) {
 	if !sleep(ctx, time.Duration(*ttl)*time.Second) {
 		return false, ctx.Err()
 	}
-	if err := cluster.notePeakMemory(); err != nil {
+	if err := cluster.notePeaks(); err != nil {
 		return false, err
 	}
 	outcome := result{
@@ -225,7 +228,13 @@ func run(ctx context.Context, clientsPerCore int) (survived bool, err error) {
 		Key: *keyType, Login: *login, TTLSeconds: *ttl, PauseSeconds: pause.Seconds(),
 		LostLeases: lost.leases.Load(), LostWatches: lost.watches.Load(), FailedReads: lost.reads.Load(),
 		Seconds: duration.Seconds(), ClientCPUSeconds: (cpuAtEnd - cpuAtStart).Seconds(),
-		PeakMemberBytes: cluster.peakBytes,
+		PeakMemberBytes: cluster.peakBytes, PeakThreads: cluster.peakThreads,
+	}
+	for _, member := range cluster.members {
+		if err := member.stop(syscall.SIGKILL); err != nil {
+			return false, err
+		}
+		outcome.MemberCPUSeconds += member.cpuTime.Seconds()
 	}
 	return outcome.LostLeases == 0, json.NewEncoder(os.Stdout).Encode(outcome)
 }

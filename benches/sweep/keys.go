@@ -3,6 +3,7 @@
 package main
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"math"
@@ -280,6 +281,26 @@ func upkeep() {
 	write("defragment", 1, 1, func(int) { must(c.Defragment(ctx, url(0))) })
 	stop(syscall.SIGTERM)
 	write("start", 1, 1, func(int) { start(1) })
+}
+
+// connections shows what a member keeps for each idle client.
+func connections() {
+	clients := make([]*v3.Client, n/50)
+	write("connect n/50 clients, with 8 calls each", len(clients), 8, func(i int) {
+		client := connect(0)
+		clients[i] = client
+		call, cancel := context.WithTimeout(ctx, time.Minute)
+		defer cancel()
+		lease := must(client.Grant(call, 600)).ID
+		must(client.Put(call, key("/c/", i), "", v3.WithLease(lease)))
+		must(client.Get(call, key("/c/", i)))
+		must(client.Txn(call).Then(v3.OpGet(key("/c/", i))).Commit())
+		must(client.TimeToLive(call, lease))
+		must(client.MemberList(call))
+		must(client.Delete(call, key("/c/", i)))
+		must(client.Revoke(call, lease))
+	})
+	write("disconnect them", len(clients), 8, func(i int) { check(clients[i].Close()) })
 }
 
 func three() {

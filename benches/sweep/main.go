@@ -42,6 +42,7 @@ var (
 	valueSize = flag.Int("value", 200, "mean size of an ordinary value")
 	seed      = flag.Int64("seed", 1, "chooses keys, values and their order")
 	chosen    = flag.String("groups", "", "comma list (default: all)")
+	isListing = flag.Bool("list", false, "print the names of the groups, and exit")
 	pattern   = flag.String("rows", "", "regular expression: only these rows are timed")
 	budget    = flag.Duration("budget", 150*time.Millisecond, "CPU time after which a repeatable operation stops")
 	secure    = flag.Bool("tls", false, "clients use TLS, with a certificate that each member makes for itself")
@@ -67,7 +68,8 @@ var groups = []struct {
 	members int
 	run     func()
 }{{"range", 1, ranges}, {"txn", 1, txns}, {"widetxn", 1, wideTxns}, {"history", 1, histories}, {"large", 1, large}, {"watch", 1, watches}, {"lease", 1, leases},
-	{"lock", 1, locks}, {"auth", 1, auth}, {"upkeep", 1, upkeep}, {"http", 1, gateway}, {"v2", 1, v2}, {"tool", 1, tools}, {"three", 3, three}}
+	{"lock", 1, locks}, {"auth", 1, auth}, {"upkeep", 1, upkeep}, {"connections", 1, connections},
+	{"http", 1, gateway}, {"v2", 1, v2}, {"tool", 1, tools}, {"three", 3, three}}
 
 // result is a row of the output. Times are per operation.
 type result struct {
@@ -78,6 +80,7 @@ type result struct {
 	ToolUS    float64 `json:"tool_us"`
 	MemberKiB int64   `json:"member_kib"`
 	ToolKiB   int64   `json:"tool_kib"`
+	Requests  float64 `json:"tool_requests"`
 	Threads   int64   `json:"threads"`
 }
 
@@ -248,6 +251,21 @@ func statusField(pid int, name string) (number int64) {
 	return
 }
 
+// toolRequests returns the member's count of gRPC calls. It is 0 in the groups without tools, whose calls are fixed.
+func toolRequests() (sum float64) {
+	if group != "tool" || len(members) == 0 {
+		return 0
+	}
+	response := request("GET", url(0)+"/metrics", "")
+	defer response.Body.Close()
+	for line := range strings.Lines(string(must(io.ReadAll(response.Body)))) {
+		if fields := strings.Fields(line); strings.HasPrefix(line, "grpc_server_started_total") {
+			sum += must(strconv.ParseFloat(fields[len(fields)-1], 64))
+		}
+	}
+	return
+}
+
 func cpu() (sum time.Duration) {
 	for _, member := range members {
 		var t unix.Timespec
@@ -296,6 +314,7 @@ func measure(name string, f func() int) {
 		defer func() { perf.Process.Signal(os.Interrupt); perf.Wait() }()
 	}
 	toolCPU, toolKiB = 0, 0
+	requestsBefore := toolRequests()
 	count, before, began := 0, cpu(), time.Now()
 	if failure := try(func() { count = f() }); failure != "" {
 		reportFailure(name, failure)
@@ -311,6 +330,7 @@ func measure(name string, f func() int) {
 		row.MemberKiB = max(row.MemberKiB, statusField(member.Process.Pid, "VmHWM"))
 		row.Threads = max(row.Threads, statusField(member.Process.Pid, "Threads"))
 	}
+	row.Requests = (toolRequests() - requestsBefore) / float64(count)
 	check(json.NewEncoder(os.Stdout).Encode(row))
 }
 
@@ -404,6 +424,12 @@ func runIsolated() error {
 
 func main() {
 	flag.Parse()
+	if *isListing {
+		for _, g := range groups {
+			fmt.Println(g.name)
+		}
+		return
+	}
 	if !filepath.IsAbs(*server) {
 		log.Fatal("set -server to the absolute path of kvd or etcd")
 	}

@@ -187,6 +187,14 @@ class Member:
         with urllib.request.urlopen(f"{self.url}/v3/{path}", json.dumps(request).encode(), 60) as response:
             return json.load(response)
 
+    def read_usage(self) -> tuple[float, int, int]:
+        """Returns the running process's CPU seconds, peak memory in bytes, and threads."""
+        process = Path(f"/proc/{self.process.pid}")
+        user_ticks, system_ticks = (process / "stat").read_text().rpartition(")")[2].split()[11:13]
+        status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
+        return ((int(user_ticks) + int(system_ticks)) / os.sysconf("SC_CLK_TCK"),
+                int(status["VmHWM"].removesuffix("kB")) << 10, int(status["Threads"]))
+
     def read_term(self) -> int:
         return int(self.call("maintenance/status")["raftTerm"])
 

@@ -94,7 +94,9 @@ def read_in_crowd(members: list[Member], applications: int, seconds: int) -> Fig
         final_reads = count_reads(members)
         # Long enough for abandoned reads to show, and for a starved lease to be noticed.
         time.sleep(5)
+    cpu_seconds, peak_bytes, threads = zip(*(member.read_usage() for member in members), strict=True)
     return figures | bystanders.finish() | {
+        "member_cpu_seconds": round(sum(cpu_seconds), 2), "peak_member_bytes": max(peak_bytes), "peak_threads": max(threads),
         "reads": final_reads - reads, "abandoned_reads": count_reads(members) - final_reads,
         "failed_probes": len(failed_probes), "elections": members[0].read_term() - term}
 
