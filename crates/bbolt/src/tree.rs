@@ -142,7 +142,8 @@ struct Level {
 pub(crate) struct Tree {
     /// The levels from the leaves up.
     levels: Vec<Level>,
-    last_key: Option<Vec<u8>>,
+    /// Empty before the first key.
+    last_key: Vec<u8>,
 }
 
 /// The result of a finished tree.
@@ -171,10 +172,10 @@ impl Tree {
         if value_bytes > VALUE_BYTES_MAX {
             return Err(Error::length("value", value_bytes));
         }
-        if self.last_key.as_ref().is_some_and(|last| last.as_slice() >= key) {
+        if self.last_key.as_slice() >= key {
             return Err(Error::order());
         }
-        self.last_key = Some(key.to_vec());
+        key.clone_into(&mut self.last_key);
         let entry = Entry { key: key.to_vec(), value, value_bytes, flags, child: 0 };
         self.add(pages, 0, entry)
     }
