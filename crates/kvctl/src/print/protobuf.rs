@@ -14,6 +14,9 @@ use prost::Message;
 use super::{Confirmation, Printer, Streams, WatchOutput};
 use crate::failure::Outcome;
 
+/// The number of `RangeResponse.kvs` in `rpc.proto`.
+const KVS_FIELD: u32 = 2;
+
 pub(super) struct ProtobufPrinter;
 
 fn print_encoded(to: &mut Streams<'_>, response: &impl Message) -> Outcome {
@@ -36,7 +39,16 @@ impl Printer for ProtobufPrinter {
     }
 
     fn get(&self, to: &mut Streams<'_>, response: &RangeResponse) -> Outcome {
-        print_encoded(to, response)
+        // Field by field, so that a long list is not in memory twice.
+        print_encoded(to, &RangeResponse { header: response.header, ..RangeResponse::default() })?;
+        let mut field = Vec::new();
+        for pair in &response.kvs {
+            field.clear();
+            prost::encoding::message::encode(KVS_FIELD, pair, &mut field);
+            to.out.write_all(&field)?;
+        }
+        let RangeResponse { more, count, .. } = *response;
+        print_encoded(to, &RangeResponse { more, count, ..RangeResponse::default() })
     }
 
     fn del(&self, to: &mut Streams<'_>, response: &DeleteRangeResponse) -> Outcome {
