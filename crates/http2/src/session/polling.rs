@@ -8,23 +8,17 @@ use super::Session;
 use crate::error::{Error, Reason};
 use crate::handler::Handler;
 use crate::lanes::TURN_BYTES;
-use crate::stream::StreamPollOutcome;
+use crate::stream::{StreamPollOutcome, Turn};
 
 /// Number of stream polls before the connection yields to the thread's other connections.
 const STREAM_POLLS_PER_ROUND_MAX: usize = 256;
-
-/// The state of the connection's buffers after a poll, relative to the memory budget.
-#[derive(PartialEq, Eq)]
-enum Buffers {
-    Fit,
-    Exceeded,
-}
 
 impl<H: Handler> Session<H> {
     /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
     pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
         let may_send = !self.lanes.is_empty() && self.flow.is_send_window_open();
-        self.streams.queued() == 0 && !may_send && self.wake_queue.try_register_idle_waker(task)
+        let may_poll = self.streams.queued() > 0 && !self.is_paused();
+        !may_poll && !may_send && self.wake_queue.try_register_idle_waker(task)
     }
 
     /// Returns true if more streams are ready than one round polls.
@@ -47,6 +41,7 @@ impl<H: Handler> Session<H> {
         self.refuse_stale_gets();
         self.poll_ready_streams();
         self.send_from_lanes();
+        self.try_end_pause();
         if self.streams.queued() == 0 {
             self.head_decoder.forget_routed_heads();
         }
@@ -55,17 +50,15 @@ impl<H: Handler> Session<H> {
 
     fn poll_ready_streams(&mut self) {
         for _ in 0..STREAM_POLLS_PER_ROUND_MAX {
-            if self.writer.output.is_full() {
+            if self.writer.output.is_full() || self.is_paused() {
                 break;
             }
             let Some(slot) = self.streams.pop_queued_slot() else {
                 break;
             };
             let bytes_max = if self.lanes.is_empty() { usize::MAX } else { 0 };
-            // Above the budget, a round adds only one chunk, so the buffers grow no faster than they drain.
-            if self.poll_stream(slot, bytes_max) == Buffers::Exceeded
-                || self.time_slice.should_yield_after_poll()
-            {
+            self.poll_stream(slot, bytes_max);
+            if self.time_slice.should_yield_after_poll() {
                 break;
             }
         }
@@ -87,14 +80,14 @@ impl<H: Handler> Session<H> {
     }
 
     /// Polls one stream, which may send up to `bytes_max` bytes of data.
-    fn poll_stream(&mut self, slot: u32, bytes_max: usize) -> Buffers {
+    fn poll_stream(&mut self, slot: u32, bytes_max: usize) {
+        let turn = Turn { bytes_max, may_load_chunk: !self.is_paused() };
         let Some((stream, waker)) = self.streams.get(slot) else {
             debug_assert!(false, "a closed stream is queued");
-            return Buffers::Fit;
+            return;
         };
-        let drive = || {
-            stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, bytes_max, waker)
-        };
+        let drive =
+            || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, turn, waker);
         // A panic in one handler must not end the other streams. The panic hook logs it.
         let outcome = catch_unwind(AssertUnwindSafe(drive)).unwrap_or(StreamPollOutcome::Failed);
         if !matches!(outcome, StreamPollOutcome::Waiting { is_new_chunk: false, .. }) {
@@ -108,18 +101,13 @@ impl<H: Handler> Session<H> {
         let fits = !is_counted || self.recount_and_check_budget(slot);
         match outcome {
             StreamPollOutcome::Pending | StreamPollOutcome::Waiting { .. } if fits => {}
-            // A stream that waits only for the socket is spared, because its client may well be fast.
-            StreamPollOutcome::Waiting { .. } if self.flow.is_send_window_open() => {
-                return Buffers::Exceeded;
-            }
             StreamPollOutcome::Pending | StreamPollOutcome::Waiting { .. } => {
-                self.shed_stream(slot)
+                self.pause_or_shed(slot)
             }
             StreamPollOutcome::Done if is_request_complete => self.close_stream(slot),
             // The response is complete, so tell the client to stop sending the request.
             StreamPollOutcome::Done => self.reset_and_close(slot, Reason::NoError),
             StreamPollOutcome::Failed => self.reset_and_close(slot, Reason::Internal),
         }
-        Buffers::Fit
     }
 }

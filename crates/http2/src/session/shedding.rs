@@ -1,8 +1,12 @@
 //! Keeps a connection's buffers within the memory budget of the process, by *shedding* (aborting) streams.
 //!
-//! Before it buffers more, the connection [asks the handler](Handler::may_buffer), and ends the stream that
-//! does not fit. Under [memory pressure](Handler::wait_for_memory_pressure), it also ends the streams that
-//! hold unsent responses or partial messages for a stalled client.
+//! Before it buffers more, the connection [asks the handler](Handler::may_buffer). If a chunk does not fit
+//! while data waits in the [lanes](crate::lanes), the connection *pauses*: it sends that data, but starts no
+//! call and loads no chunk, just as when its socket is full. A client that keeps reading thus loses nothing.
+//! If the chunk does not fit although the lanes are empty, its stream is ended.
+//!
+//! Under [memory pressure](Handler::wait_for_memory_pressure), the connection also ends the streams that hold
+//! unsent responses or partial messages for a stalled client.
 
 use std::task::Context;
 
@@ -25,6 +29,8 @@ const BUDGET_EXEMPT_BYTES_MAX: usize = 4096;
 pub(super) struct MemoryUsage {
     /// Total size of unsent responses and partial messages: the sum of the streams' `counted_bytes`.
     pub(super) buffered: usize,
+    /// The stream whose chunk has exceeded the budget. The connection is paused while there is one.
+    pub(super) spared_slot: Option<u32>,
     /// Request bytes that the handlers had not read when the streams were last polled.
     backlog: usize,
     /// True once a stream was aborted for lack of memory while more than [`GUARANTEED_STREAMS`] were open.
@@ -50,6 +56,32 @@ impl<H: Handler> Session<H> {
         self.memory_usage.reclaim = None;
         let is_large = stream.is_large_unary_call();
         stream.counted_bytes <= before || self.may_buffer(is_large, self.memory_usage.buffered)
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.memory_usage.spared_slot.is_some()
+    }
+
+    /// Handles a stream whose new chunk has exceeded the budget.
+    pub(super) fn pause_or_shed(&mut self, slot: u32) {
+        if self.lanes.is_empty() {
+            self.shed_stream(slot);
+        } else {
+            self.memory_usage.spared_slot = Some(slot);
+        }
+    }
+
+    /// Ends a pause if the spared chunk fits or has been sent, or if there is nothing left to send.
+    pub(super) fn try_end_pause(&mut self) {
+        if let Some(slot) = self.memory_usage.spared_slot.take()
+            && let Some((stream, _)) = self.streams.get(slot)
+            && stream.counted_bytes > 0
+        {
+            let is_large = stream.is_large_unary_call();
+            if !self.may_buffer(is_large, self.memory_usage.buffered) {
+                self.pause_or_shed(slot);
+            }
+        }
     }
 
     fn may_buffer(&mut self, is_large_unary_call: bool, bytes: usize) -> bool {

@@ -392,7 +392,7 @@ async fn on_a_slow_link_a_fresh_get_overtakes_stale_ones_only_after_a_timeout() 
 }
 
 #[tokio::test]
-async fn a_full_member_sheds_only_the_streams_that_wait_for_a_window() {
+async fn a_full_member_pauses_for_a_client_that_reads() {
     for is_window_open in [true, false] {
         let mut connection = Stepped::connect().await;
         connection.record.lock().is_full = true;
@@ -401,13 +401,27 @@ async fn a_full_member_sheds_only_the_streams_that_wait_for_a_window() {
             connection.grow_window(16 << 20).await;
         }
         let last = connection.send(10, PUT, PAGE_MESSAGE).await;
-        connection.finish().await;
-        connection.trickle(10 * PAGE_CHUNKS * CHUNK_BYTES).await;
-        assert_eq!(connection.record.lock().shed == 0, is_window_open);
-        if is_window_open {
-            connection.bytes_before_end_of(last).await;
+        for _ in 0..100 {
+            connection.take_turn().await;
         }
+        // Without a window, only the first page holds a chunk.
+        assert_eq!(connection.record.lock().begun.len(), if is_window_open { 10 } else { 1 });
+        connection.trickle(20 * PAGE_CHUNKS * CHUNK_BYTES).await;
+        assert_eq!(connection.record.lock().shed, 0);
+        assert_eq!(connection.bytes_before_end_of(last).await, 10 * PAGE_CHUNKS * CHUNK_BYTES);
     }
+}
+
+#[tokio::test]
+async fn a_full_member_sheds_the_streams_that_their_client_does_not_read() {
+    let mut connection = Stepped::connect().await;
+    connection.record.lock().is_full = true;
+    // Each stream's window ends in the middle of its first chunk.
+    let initial_window_of_32_kib = [0, 4, 0, 0, 128, 0];
+    connection.client.send(&frame(SETTINGS, 0, 0, &initial_window_of_32_kib)).await;
+    connection.send(10, PUT, PAGE_MESSAGE).await;
+    connection.trickle(10 * CHUNK_BYTES).await;
+    assert_eq!(connection.record.lock().shed, 10);
 }
 
 #[tokio::test]
