@@ -94,9 +94,9 @@ pub struct Weight {
 }
 
 impl RangeSize {
-    pub(crate) fn add(&mut self, key: &[u8], length: u32) {
+    pub(crate) fn add(&mut self, key_bytes: usize, length: u32) {
         self.pairs += 1;
-        self.key_bytes += key.len() as u64;
+        self.key_bytes += key_bytes as u64;
         self.bytes += u64::from(length);
     }
 }
@@ -110,8 +110,8 @@ pub(crate) fn measure(
     let range = range.filtered(&options.filter);
     let options = RangeOptions { count_max: options.limit, ..*options };
     let (size, _) =
-        view.visit_top(index, range, &options, |size: &mut RangeSize, key, key_state, _| {
-            size.add(key, key_state.length)
+        view.visit_top(index, range, &options, |size: &mut RangeSize, key_bytes, key_state| {
+            size.add(key_bytes, key_state.length)
         })?;
     Ok(size)
 }

@@ -136,30 +136,48 @@ impl View {
     }
 
     /// Like [`visit`](View::visit), within the limits of `options`. `each` sees only the keys that
-    /// `options.top` selects.
+    /// `options.top` selects, and only their lengths, so that a selection need not copy them.
     pub(crate) fn visit_top<T: Default>(
         self,
         index: &Index,
         range: KeyRange<'_>,
         options: &RangeOptions,
-        each: impl Fn(&mut T, &[u8], KeyState, Option<i64>),
+        each: impl Fn(&mut T, usize, KeyState),
     ) -> Result<(T, Visited)> {
-        let limits = options.limits();
         let Some(top) = options.top else {
-            return self.visit(index, range, limits, each);
+            return self.visit(index, range, options.limits(), |accumulator, key, state, _| {
+                each(accumulator, key.len(), state)
+            });
         };
         let (selection, visited) =
-            self.visit(index, range, limits, |selection: &mut Selection, key, state, lease| {
-                // A pending view does not apply the filter itself.
-                if options.filter.passes(state.created, state.modified.main) {
-                    selection.offer(top, key, state, lease);
-                }
-            })?;
+            self.select(index, range, options, top, |key, state, _| (key.len(), state))?;
         let mut accumulator = T::default();
-        for entry in selection.into_entries() {
-            each(&mut accumulator, &entry.key, entry.state, entry.lease);
+        for (key_bytes, state) in selection.into_entries() {
+            each(&mut accumulator, key_bytes, state);
         }
         Ok((accumulator, visited))
+    }
+
+    /// Selects the `top` keys of `range`, and keeps of each what `make_entry` returns.
+    fn select<E>(
+        self,
+        index: &Index,
+        range: KeyRange<'_>,
+        options: &RangeOptions,
+        top: Top,
+        make_entry: impl Fn(&[u8], KeyState, Option<i64>) -> E,
+    ) -> Result<(Selection<E>, Visited)> {
+        self.visit(
+            index,
+            range,
+            options.limits(),
+            |selection: &mut Selection<E>, key, state, lease| {
+                // A pending view does not apply the filter itself.
+                if options.filter.passes(state.created, state.modified.main) {
+                    selection.offer(top, state, || make_entry(key, state, lease));
+                }
+            },
+        )
     }
 }
 
@@ -231,7 +249,7 @@ pub(crate) fn revisions(
     range: KeyRange<'_>,
     options: &RangeOptions,
 ) -> Result<(Pairs, Visited)> {
-    view.visit_top(index, range, options, |pairs: &mut Pairs, _, key_state, _| {
+    view.visit_top(index, range, options, |pairs: &mut Pairs, _, key_state| {
         pairs.revisions.push(key_state.modified);
         pairs.lengths.push(key_state.length);
     })
@@ -264,6 +282,22 @@ pub(crate) fn fetch(
     Ok(kvs.map(|kvs| RangeResult { kvs, count, revision: current }))
 }
 
+/// The pairs of a keys-only read, encoded one after the other.
+#[derive(Default)]
+struct EncodedKeys {
+    buffer: BytesMut,
+    /// Where each pair ends, and its revision if its lease is unknown.
+    ends: Vec<(usize, Option<Revision>)>,
+}
+
+impl EncodedKeys {
+    fn push(&mut self, key: &[u8], key_state: KeyState, lease: Option<i64>) {
+        encode_key(key, key_state, &mut self.buffer);
+        encode_lease(lease.unwrap_or_default(), &mut self.buffer);
+        self.ends.push((self.buffer.len(), lease.is_none().then_some(key_state.modified)));
+    }
+}
+
 fn keys_only(
     index: &Index,
     view: View,
@@ -271,16 +305,20 @@ fn keys_only(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let ((buffer, ends), Visited { count, current }) = view.visit_top(
-        index,
-        range,
-        options,
-        |(buffer, ends): &mut (BytesMut, Vec<_>), key, key_state, lease| {
-            encode_key(key, key_state, buffer);
-            encode_lease(lease.unwrap_or_default(), buffer);
-            ends.push((buffer.len(), lease.is_none().then_some(key_state.modified)));
-        },
-    )?;
+    let (EncodedKeys { buffer, ends }, Visited { count, current }) = match options.top {
+        None => view.visit(index, range, options.limits(), EncodedKeys::push)?,
+        Some(top) => {
+            let (selection, visited) =
+                view.select(index, range, options, top, |key, state, lease| {
+                    (key.to_vec(), state, lease)
+                })?;
+            let mut keys = EncodedKeys::default();
+            for (key, state, lease) in selection.into_entries() {
+                keys.push(&key, state, lease);
+            }
+            (keys, visited)
+        }
+    };
     let buffer = buffer.freeze();
     let mut kvs = Vec::with_capacity(ends.len());
     let mut start = 0;

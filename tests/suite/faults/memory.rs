@@ -9,6 +9,7 @@ use futures_util::future::try_join_all;
 use kvd_client::{Client, GetOptions, Op, PutOptions, Txn};
 use kvd_tests::cgroup::Cgroup;
 use kvd_tests::cluster::Cluster;
+use kvd_tests::kvctl::Kvctl;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::{http, wait};
@@ -50,6 +51,30 @@ async fn puts_that_keep_large_values_take_little_memory_and_survive_a_kill() -> 
     assert_eq!(cluster.members[0].hash_kv(0).await?.hash, hash);
     let peak = cluster.members[0].peak_memory()?;
     ensure!(peak < peak_max, "the replay took {} MiB, above {} MiB", peak >> 20, peak_max >> 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusing_a_sorted_list_copies_none_of_its_keys() -> Result<()> {
+    const KEYS: usize = 20_000;
+    const KEY_BYTES: usize = 4000;
+    let mut cluster = Cluster::start(1, &["--unsafe-no-fsync"]).await?;
+    let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
+    for first in (0..KEYS).step_by(100) {
+        let keys = (first..first + 100).map(|number| format!("long/{number:<KEY_BYTES$}"));
+        let puts = keys.map(|key| Op::put(&key, "", PutOptions::new()));
+        client.txn(Txn::new().and_then(puts)).await?;
+    }
+    cluster.members[0].terminate(DEADLINE).await?;
+    cluster.members[0].add_arguments(&["--memory-limit=64000000"]);
+    cluster.restart(0).await?;
+
+    let peak_max = cluster.members[0].peak_memory()? + (KEYS * KEY_BYTES / 4) as u64;
+    let list = format!("get long/ --prefix --sort-by=MODIFY --order=DESCEND --limit={KEYS}");
+    let refusal = Kvctl::patient(&cluster.members[0]).fail(&list)?;
+    ensure!(refusal.contains("the answer needs more memory"), "{refusal}");
+    let peak = cluster.members[0].peak_memory()?;
+    ensure!(peak < peak_max, "the peak is {} MiB, above {} MiB", peak >> 20, peak_max >> 20);
     Ok(())
 }
 

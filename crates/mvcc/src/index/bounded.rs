@@ -49,7 +49,7 @@ impl Index {
             resume = state.slice_at(range, None, Some(at), max + 1, |key, entry| {
                 weight.visited += 1;
                 if let Some(key_state) = entry.get(at) {
-                    weight.size.add(key, key_state.length);
+                    weight.size.add(key.len(), key_state.length);
                 }
                 weight.size.pairs < limit
             });

@@ -13,8 +13,7 @@ pub enum SortField {
     Modified,
 }
 
-/// Restricts a read to the first `count` pairs in an order. Ties go to the smaller key in both directions, as
-/// in etcd.
+/// Restricts a read to the first `count` pairs in an order. Ties go to the smaller key in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Top {
     pub field: SortField,
@@ -22,25 +21,24 @@ pub struct Top {
     pub count: usize,
 }
 
-/// A key with what a scan of the index reports about it.
-pub(crate) struct Entry {
-    pub(crate) key: Vec<u8>,
-    pub(crate) state: KeyState,
-    pub(crate) lease: Option<i64>,
-}
-
-/// The best keys of a scan so far.
-#[derive(Default)]
-pub(crate) struct Selection {
+/// The best keys of a scan so far. Of each it keeps an `E`, which need not contain the key.
+pub(crate) struct Selection<E> {
     /// For each entry: its rank, its position in the scan, and its index in `entries`. The worst is on top.
     ranks: BinaryHeap<(i64, i64, usize)>,
-    entries: Vec<Entry>,
+    /// Each with its position in the scan.
+    entries: Vec<(i64, E)>,
     scanned: i64,
 }
 
-impl Selection {
-    /// Considers the next key of a scan in key order.
-    pub(crate) fn offer(&mut self, top: Top, key: &[u8], state: KeyState, lease: Option<i64>) {
+impl<E> Default for Selection<E> {
+    fn default() -> Self {
+        Selection { ranks: BinaryHeap::new(), entries: Vec::new(), scanned: 0 }
+    }
+}
+
+impl<E> Selection<E> {
+    /// Considers the next key of a scan in key order. Calls `make_entry` if it is among the best so far.
+    pub(crate) fn offer(&mut self, top: Top, state: KeyState, make_entry: impl FnOnce() -> E) {
         self.scanned += 1;
         let value = match top.field {
             SortField::Key => self.scanned,
@@ -51,22 +49,19 @@ impl Selection {
         let rank = if top.is_descending { !value } else { value };
         if self.entries.len() < top.count {
             self.ranks.push((rank, self.scanned, self.entries.len()));
-            self.entries.push(Entry { key: key.to_vec(), state, lease });
+            self.entries.push((self.scanned, make_entry()));
         } else if let Some(mut worst) = self.ranks.peek_mut()
             && rank < worst.0
         {
             let (_, _, index) = *worst;
             *worst = (rank, self.scanned, index);
-            let entry = &mut self.entries[index];
-            key.clone_into(&mut entry.key);
-            entry.state = state;
-            entry.lease = lease;
+            self.entries[index] = (self.scanned, make_entry());
         }
     }
 
-    /// Returns the selected keys in key order.
-    pub(crate) fn into_entries(mut self) -> Vec<Entry> {
-        self.entries.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        self.entries
+    /// Returns the entries of the selected keys, in key order.
+    pub(crate) fn into_entries(mut self) -> impl Iterator<Item = E> {
+        self.entries.sort_unstable_by_key(|(position, _)| *position);
+        self.entries.into_iter().map(|(_, entry)| entry)
     }
 }

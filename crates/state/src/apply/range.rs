@@ -18,7 +18,7 @@ use kvd_mvcc::{
 };
 use prost::Message;
 
-/// Largest limit for which the index selects the pairs of a sorted range. It takes about 150 bytes for each,
+/// Largest limit for which the index selects the pairs of a sorted range. It takes about 100 bytes for each,
 /// also while it only measures the range, and thus before any memory is reserved.
 const TOP_COUNT_MAX: usize = 50_000;
 
