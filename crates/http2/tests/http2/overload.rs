@@ -404,8 +404,9 @@ async fn a_full_member_pauses_for_a_client_that_reads() {
         for _ in 0..100 {
             connection.take_turn().await;
         }
-        // Without a window, only the first page holds a chunk.
-        assert_eq!(connection.record.lock().begun.len(), if is_window_open { 10 } else { 1 });
+        // The initial window takes all but one byte of the first page's chunk. The second page's chunk then
+        // pauses the connection.
+        assert_eq!(connection.record.lock().begun.len(), if is_window_open { 10 } else { 2 });
         connection.trickle(20 * PAGE_CHUNKS * CHUNK_BYTES).await;
         assert_eq!(connection.record.lock().shed, 0);
         assert_eq!(connection.bytes_before_end_of(last).await, 10 * PAGE_CHUNKS * CHUNK_BYTES);
