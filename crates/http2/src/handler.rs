@@ -45,6 +45,12 @@ pub trait Handler {
         false
     }
 
+    /// Returns true if the request keeps leases alive. Its small responses are sent even while the connection
+    /// is paused for lack of memory.
+    fn is_keep_alive(_head: &Request<()>) -> bool {
+        false
+    }
+
     /// Records that `count` gets are refused because they have waited too long, given the route of the first.
     /// Returns the headers with which the connection ends them.
     fn refuse_gets(&self, _route: &Self::Route, _count: usize) -> HeaderMap {

@@ -17,7 +17,8 @@ impl<H: Handler> Session<H> {
     /// Arranges for `task` to be woken when a stream becomes ready. Returns false if one is ready already.
     pub(crate) fn try_register_idle_waker(&self, task: &Waker) -> bool {
         let may_send = !self.lanes.is_empty() && self.flow.is_send_window_open();
-        let may_poll = self.streams.queued() > 0 && !self.is_paused();
+        let may_poll = self.streams.has_queued_keep_alives()
+            || (self.streams.queued() > 0 && !self.is_paused());
         !may_poll && !may_send && self.wake_queue.try_register_idle_waker(task)
     }
 
@@ -39,6 +40,7 @@ impl<H: Handler> Session<H> {
         }
         self.update_upload_throttling();
         self.refuse_stale_gets();
+        self.poll_keep_alives();
         self.poll_ready_streams();
         self.send_from_lanes();
         self.try_end_pause();
@@ -46,6 +48,18 @@ impl<H: Handler> Session<H> {
             self.head_decoder.forget_routed_heads();
         }
         Ok(())
+    }
+
+    fn poll_keep_alives(&mut self) {
+        for _ in 0..STREAM_POLLS_PER_ROUND_MAX {
+            if self.writer.output.is_full() {
+                break;
+            }
+            let Some(slot) = self.streams.pop_keep_alive_slot() else {
+                break;
+            };
+            self.poll_ready_stream(slot);
+        }
     }
 
     fn poll_ready_streams(&mut self) {
@@ -56,12 +70,17 @@ impl<H: Handler> Session<H> {
             let Some(slot) = self.streams.pop_queued_slot() else {
                 break;
             };
-            let bytes_max = if self.lanes.is_empty() { usize::MAX } else { 0 };
-            self.poll_stream(slot, bytes_max);
+            self.poll_ready_stream(slot);
             if self.time_slice.should_yield_after_poll() {
                 break;
             }
         }
+    }
+
+    /// Polls a stream that may send only if no other stream waits.
+    fn poll_ready_stream(&mut self, slot: u32) {
+        let bytes_max = if self.lanes.is_empty() { usize::MAX } else { 0 };
+        self.poll_stream(slot, bytes_max);
     }
 
     fn send_from_lanes(&mut self) {
@@ -81,11 +100,12 @@ impl<H: Handler> Session<H> {
 
     /// Polls one stream, which may send up to `bytes_max` bytes of data.
     fn poll_stream(&mut self, slot: u32, bytes_max: usize) {
-        let turn = Turn { bytes_max, may_load_chunk: !self.is_paused() };
+        let is_paused = self.is_paused();
         let Some((stream, waker)) = self.streams.get(slot) else {
             debug_assert!(false, "a closed stream is queued");
             return;
         };
+        let turn = Turn { bytes_max, may_load_chunk: !is_paused || stream.is_keep_alive };
         let drive =
             || stream.drive_response(&self.handler, &mut self.writer, &mut self.flow, turn, waker);
         // A panic in one handler must not end the other streams. The panic hook logs it.

@@ -3,6 +3,7 @@
 //! Before it buffers more, the connection [asks the handler](Handler::may_buffer). If a chunk does not fit
 //! while data waits in the [lanes](crate::lanes), the connection *pauses*: it sends that data, but starts no
 //! call and loads no chunk, just as when its socket is full. A client that keeps reading thus loses nothing.
+//! Only [keep-alives](Handler::is_keep_alive) continue, because their leases would expire behind the others.
 //! If the chunk does not fit although the lanes are empty, its stream is ended.
 //!
 //! Under [memory pressure](Handler::wait_for_memory_pressure), the connection also ends the streams that hold
@@ -62,9 +63,9 @@ impl<H: Handler> Session<H> {
         self.memory_usage.spared_slot.is_some()
     }
 
-    /// Handles a stream whose new chunk has exceeded the budget.
+    /// Handles a stream whose new chunk has exceeded the budget. Only one stream is spared at a time.
     pub(super) fn pause_or_shed(&mut self, slot: u32) {
-        if self.lanes.is_empty() {
+        if self.lanes.is_empty() || self.is_paused() {
             self.shed_stream(slot);
         } else {
             self.memory_usage.spared_slot = Some(slot);

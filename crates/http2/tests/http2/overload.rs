@@ -25,6 +25,9 @@ const FIRST_GET: &[u8] = b"\x83\x86\x44\x04/get\x40\x0cgrpc-timeout\x014";
 const NEXT_GET: &[u8] = b"\x83\x86\xbf\xbe";
 const GET_WITHOUT_TIMEOUT: &[u8] = b"\x83\x86\xbf";
 const PUT: &[u8] = b"\x83\x86\x04\x04/put";
+/// The request for a response of [`RENEWALS`] small chunks.
+const KEEP_ALIVE: &[u8] = b"\x83\x86\x04\x06/renew";
+const RENEWALS: usize = 100;
 /// The request for a response of [`DOWNLOAD_BYTES`].
 const DOWNLOAD_MESSAGE: &[u8] = b"download";
 const DOWNLOAD_BYTES: usize = 4 << 20;
@@ -86,11 +89,15 @@ impl Handler for Recorder {
 
     fn route(&self, head: &Request<()>) -> Option<Route> {
         self.0.lock().routes += 1;
-        Some(Recorder::route_of(head))
+        (!Recorder::is_keep_alive(head)).then(|| Recorder::route_of(head))
     }
 
     fn is_get(route: &Route) -> bool {
         route.is_get
+    }
+
+    fn is_keep_alive(head: &Request<()>) -> bool {
+        head.uri() == "/renew"
     }
 
     fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
@@ -128,7 +135,8 @@ impl Handler for Recorder {
     fn call(&self, request: Request<Body>) -> Self::CallFuture {
         let timeout = request.headers().get("grpc-timeout").and_then(Recorder::parse_timeout);
         self.0.lock().begun.push((Recorder::route_of(&request), timeout));
-        ready(Response::new(Chunks(Vec::new())))
+        let chunks = if request.uri() == "/renew" { RENEWALS } else { 0 };
+        ready(Response::new(Chunks(vec![Bytes::from_static(b"renewed"); chunks])))
     }
 
     fn may_buffer(&mut self, _: bool, _: usize) -> bool {
@@ -411,6 +419,20 @@ async fn a_full_member_pauses_for_a_client_that_reads() {
         assert_eq!(connection.record.lock().shed, 0);
         assert_eq!(connection.bytes_before_end_of(last).await, 10 * PAGE_CHUNKS * CHUNK_BYTES);
     }
+}
+
+#[tokio::test]
+async fn keep_alives_continue_while_a_connection_is_paused() {
+    let mut connection = Stepped::connect().await;
+    connection.record.lock().is_full = true;
+    connection.open_stream_windows().await;
+    connection.send(10, PUT, PAGE_MESSAGE).await;
+    connection.trickle(CHUNK_BYTES).await;
+    let keep_alive = connection.send(1, KEEP_ALIVE, b"").await;
+    connection.trickle(20 * PAGE_CHUNKS * CHUNK_BYTES).await;
+    let bytes = connection.bytes_before_end_of(keep_alive).await;
+    assert!(bytes < 3 * CHUNK_BYTES, "the renewals waited for {bytes} bytes");
+    assert_eq!(connection.record.lock().shed, 0);
 }
 
 #[tokio::test]

@@ -54,6 +54,10 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for ConnectionHandler<G, H> {
         call.is_get()
     }
 
+    fn is_keep_alive(head: &Request<()>) -> bool {
+        matches!(head.uri().path(), "/etcdserverpb.Lease/LeaseKeepAlive" | "/v3/lease/keepalive")
+    }
+
     fn refuse_gets(&self, call: &Self::Route, count: usize) -> HeaderMap {
         call.record_refused(count as u64);
         let refusal = Status::from(Overload::Deadline.into_error_for(count as u64));
