@@ -282,19 +282,37 @@ pub(crate) fn fetch(
     Ok(kvs.map(|kvs| RangeResult { kvs, count, revision: current }))
 }
 
-/// The pairs of a keys-only read, encoded one after the other.
+/// An encoded pair without its value, and its revision if its lease is unknown.
+type EncodedKey = (Bytes, Option<Revision>);
+
+/// Most bytes that such a pair needs beside its key.
+const KEY_OVERHEAD_MAX: usize = 50;
+
+/// Encodes a pair at the start of the empty `buffer`, and splits it off.
+fn split_key(key: &[u8], state: KeyState, lease: Option<i64>, buffer: &mut BytesMut) -> EncodedKey {
+    encode_key(key, state, buffer);
+    encode_lease(lease.unwrap_or_default(), buffer);
+    (buffer.split().freeze(), lease.is_none().then_some(state.modified))
+}
+
+/// The pairs of a keys-only read. They share blocks, because one growing buffer would need up to three times
+/// the memory that is reserved for them.
 #[derive(Default)]
 struct EncodedKeys {
-    buffer: BytesMut,
-    /// Where each pair ends, and its revision if its lease is unknown.
-    ends: Vec<(usize, Option<Revision>)>,
+    /// The unused part of the last block.
+    block: BytesMut,
+    pairs: Vec<EncodedKey>,
 }
 
 impl EncodedKeys {
     fn push(&mut self, key: &[u8], key_state: KeyState, lease: Option<i64>) {
-        encode_key(key, key_state, &mut self.buffer);
-        encode_lease(lease.unwrap_or_default(), &mut self.buffer);
-        self.ends.push((self.buffer.len(), lease.is_none().then_some(key_state.modified)));
+        const BLOCK_BYTES_MAX: usize = 64 << 10;
+        let pair_bytes = key.len() + KEY_OVERHEAD_MAX;
+        if self.block.capacity() < pair_bytes {
+            let pairs = self.pairs.len().min(BLOCK_BYTES_MAX / pair_bytes).max(1);
+            self.block = BytesMut::with_capacity(pairs * pair_bytes);
+        }
+        self.pairs.push(split_key(key, key_state, lease, &mut self.block));
     }
 }
 
@@ -305,34 +323,34 @@ fn keys_only(
     options: &RangeOptions,
     records: &impl Fetch,
 ) -> Result<Attempt<RangeResult>> {
-    let (EncodedKeys { buffer, ends }, Visited { count, current }) = match options.top {
-        None => view.visit(index, range, options.limits(), EncodedKeys::push)?,
+    let (pairs, Visited { count, current }) = match options.top {
+        None => {
+            let (keys, visited) = view.visit(index, range, options.limits(), EncodedKeys::push)?;
+            (keys.pairs, visited)
+        }
         Some(top) => {
+            // These share no block, so a pair that is displaced frees its memory.
             let (selection, visited) =
                 view.select(index, range, options, top, |key, state, lease| {
-                    (key.to_vec(), state, lease)
+                    let mut buffer = BytesMut::with_capacity(key.len() + KEY_OVERHEAD_MAX);
+                    split_key(key, state, lease, &mut buffer)
                 })?;
-            let mut keys = EncodedKeys::default();
-            for (key, state, lease) in selection.into_entries() {
-                keys.push(&key, state, lease);
-            }
-            (keys, visited)
+            (selection.into_entries().collect(), visited)
         }
     };
-    let buffer = buffer.freeze();
-    let mut kvs = Vec::with_capacity(ends.len());
-    let mut start = 0;
     // The index has only the current lease of each key. Older ones are in the records.
-    let older: Vec<Revision> = ends.iter().filter_map(|(_, revision)| *revision).collect();
+    let older: Vec<Revision> = pairs.iter().filter_map(|(_, revision)| *revision).collect();
     let mut leases = match leases_at(&older, records)? {
         Ok(leases) => leases.into_iter(),
         Err(compacted) => return Ok(Err(compacted)),
     };
-    for (end, older_revision) in ends {
-        let mut kv = buffer.slice(start..end);
-        start = end;
-        if let Some(lease) = older_revision.and_then(|_| leases.next()) {
-            let mut whole = BytesMut::from(kv);
+    let mut kvs = Vec::with_capacity(pairs.len());
+    for (mut kv, older_revision) in pairs {
+        if let Some(lease) = older_revision.and_then(|_| leases.next())
+            && lease != 0
+        {
+            let mut whole = BytesMut::with_capacity(kv.len() + KEY_OVERHEAD_MAX);
+            whole.put_slice(&kv);
             encode_lease(lease, &mut whole);
             kv = whole.freeze();
         }

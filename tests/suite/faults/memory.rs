@@ -54,27 +54,52 @@ async fn puts_that_keep_large_values_take_little_memory_and_survive_a_kill() -> 
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn refusing_a_sorted_list_copies_none_of_its_keys() -> Result<()> {
-    const KEYS: usize = 20_000;
-    const KEY_BYTES: usize = 4000;
-    let mut cluster = Cluster::start(1, &["--unsafe-no-fsync"]).await?;
+const LONG_KEYS: usize = 20_000;
+const LONG_KEY_BYTES: usize = 4000;
+const LIST_LONG_KEYS: &str = "get long/ --prefix --limit=20000";
+const NEWEST_FIRST: &str = "--sort-by=MODIFY --order=DESCEND";
+
+async fn start_with_long_keys() -> Result<Cluster> {
+    let cluster = Cluster::start(1, &["--unsafe-no-fsync"]).await?;
     let client = Client::builder(cluster.client_urls()).request_timeout(DEADLINE).build()?;
-    for first in (0..KEYS).step_by(100) {
-        let keys = (first..first + 100).map(|number| format!("long/{number:<KEY_BYTES$}"));
+    for first in (0..LONG_KEYS).step_by(100) {
+        let keys = (first..first + 100).map(|number| format!("long/{number:<LONG_KEY_BYTES$}"));
         let puts = keys.map(|key| Op::put(&key, "", PutOptions::new()));
         client.txn(Txn::new().and_then(puts)).await?;
     }
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusing_a_sorted_list_copies_none_of_its_keys() -> Result<()> {
+    let mut cluster = start_with_long_keys().await?;
     cluster.members[0].terminate(DEADLINE).await?;
     cluster.members[0].add_arguments(&["--memory-limit=64000000"]);
     cluster.restart(0).await?;
 
-    let peak_max = cluster.members[0].peak_memory()? + (KEYS * KEY_BYTES / 4) as u64;
-    let list = format!("get long/ --prefix --sort-by=MODIFY --order=DESCEND --limit={KEYS}");
+    let peak_max = cluster.members[0].peak_memory()? + (LONG_KEYS * LONG_KEY_BYTES / 4) as u64;
+    let list = format!("{LIST_LONG_KEYS} {NEWEST_FIRST}");
     let refusal = Kvctl::patient(&cluster.members[0]).fail(&list)?;
     ensure!(refusal.contains("the answer needs more memory"), "{refusal}");
     let peak = cluster.members[0].peak_memory()?;
     ensure!(peak < peak_max, "the peak is {} MiB, above {} MiB", peak >> 20, peak_max >> 20);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_list_of_keys_copies_them_once() -> Result<()> {
+    let mut cluster = start_with_long_keys().await?;
+    for order in ["--order=ASCEND", NEWEST_FIRST] {
+        cluster.members[0].terminate(DEADLINE).await?;
+        cluster.restart(0).await?;
+        let member = &cluster.members[0];
+        let peak_max = member.peak_memory()? + (LONG_KEYS * LONG_KEY_BYTES * 7 / 4) as u64;
+        let keys =
+            Kvctl::patient(member).succeed(&format!("{LIST_LONG_KEYS} --keys-only {order}"))?;
+        ensure!(keys.matches("long/").count() == LONG_KEYS, "keys are missing");
+        let peak = member.peak_memory()?;
+        ensure!(peak < peak_max, "{order}: {} MiB, above {} MiB", peak >> 20, peak_max >> 20);
+    }
     Ok(())
 }
 
