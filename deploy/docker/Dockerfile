@@ -36,7 +36,7 @@ FROM gcr.io/distroless/cc-debian13:nonroot AS libgcc
 
 # Contains only the programs, system libraries, public CA certificates and a user account.
 FROM gcr.io/distroless/base-nossl-debian13:nonroot AS bare
-ARG VERSION=0.11.0
+ARG VERSION=0.12.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvd" \
       org.opencontainers.image.description="A replicated key-value store that speaks etcd's API" \

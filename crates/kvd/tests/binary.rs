@@ -14,7 +14,7 @@ fn version_begins_with_etcds_lines() {
     assert_eq!(output.status.code(), Some(0));
     let text = String::from_utf8(output.stdout).expect("text");
     assert_eq!(text.lines().next(), Some("etcd Version: 3.7.4"));
-    assert!(text.contains("\nkvd Version: 0.11.0\n"), "{text}");
+    assert!(text.contains("\nkvd Version: 0.12.0\n"), "{text}");
 }
 
 #[test]
