@@ -3,7 +3,8 @@
 
 Both builds run each group of the sweep, a fleet of clients and two scenes on cold volumes, in alternating order.
 A cost has grown if it is too high in five of five pairs of runs: by over 30% for CPU time, which is noisy, and by
-over 10% for memory, threads and requests. A workload stops early once none of its costs can meet that rule.
+over 10% for memory, threads, requests and the clients' losses. A workload stops early once none of its costs can
+meet that rule.
 
 Use an idle machine, and build both with the same profile. Requires root, Go, openssl, FUSE and loop devices.
 """
@@ -26,6 +27,8 @@ LIMITS = {
     **dict.fromkeys(["member_us", "tool_us", "member_cpu_seconds"], CPU_GROWTH_MAX),
     **dict.fromkeys(["member_kib", "tool_kib", "peak_member_bytes", "threads", "peak_threads", "tool_requests",
                      "rollout_reads", "reads"], GROWTH_MAX),
+    # A build that drops its clients would otherwise look cheaper.
+    **dict.fromkeys(["lost_leases", "lost_watches", "failed_reads"], GROWTH_MAX),
 }
 SWEEP = "go -C benches/sweep run ."
 
@@ -65,6 +68,8 @@ def find_growth(workload: str, command: str, old: Path, new: Path) -> dict[Cost,
         else:
             new_costs = measure_costs(workload, command, new)
             old_costs = measure_costs(workload, command, old)
+        if unmatched := old_costs.keys() ^ new_costs.keys():
+            raise ValueError(f"only one build printed {': '.join(min(unmatched))}")
         if pair == 0:
             suspects = {cost: [] for cost in old_costs}
         suspects = {cost: [*samples, (old_costs[cost], new_costs[cost])] for cost, samples in suspects.items()
