@@ -55,7 +55,12 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for ConnectionHandler<G, H> {
     }
 
     fn is_keep_alive(head: &Request<()>) -> bool {
-        matches!(head.uri().path(), "/etcdserverpb.Lease/LeaseKeepAlive" | "/v3/lease/keepalive")
+        matches!(
+            head.uri().path(),
+            "/etcdserverpb.Lease/LeaseKeepAlive"
+                | "/v3/lease/keepalive"
+                | "/v3beta/lease/keepalive"
+        )
     }
 
     fn refuse_gets(&self, call: &Self::Route, count: usize) -> HeaderMap {
