@@ -1,16 +1,18 @@
 //! Refuses to undo writes of the v2 API, whose keys the v3 API can neither read nor write.
 //!
 //! Every revision changes at least one key. So a revision without an event in a watch of all keys has changed
-//! only keys of the v2 API.
+//! only keys of the v2 API. Behind etcd's gRPC proxy, that watch may hang or miss other namespaces, so it is
+//! tried only if the server reports such keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 
-use kvd_client::{Event, Span};
+use kvd_client::{Client, Event, Span};
+use serde::Deserialize;
 
 use super::request::Request;
 use crate::commands::past::changes::Change;
-use crate::commands::past::replay::{read_matching_events, reports_progress_early, revision_of};
+use crate::commands::past::replay::{read_matching_events, revision_of};
 use crate::commands::past::times::current_revision;
 use crate::failure::{self, Failure, Outcome};
 use crate::revisions::Revisions;
@@ -29,8 +31,7 @@ pub(super) async fn refuse(
     if request.backup.is_some()
         || !changes.is_empty() && (is_one_revision || !must_undo_all)
         || revisions.last() > current_revision(client, &request.prefixes[0]).await?
-        // Such an etcd may seem to have sent all events before it has.
-        || reports_progress_early(client).await?
+        || !reports_v2_history(client).await
     {
         return Ok(());
     }
@@ -40,11 +41,7 @@ pub(super) async fn refuse(
         false
     };
     let period = revisions.first()..=revisions.last();
-    match read_matching_events(client, b"", Span::Prefix, period, &record).await {
-        // A tenant cannot watch all keys, nor use the v2 API.
-        Err(error) if error.is_permission_denied() => return Ok(()),
-        result => result?,
-    };
+    read_matching_events(client, b"", Span::Prefix, period, &record).await?;
     let visible = visible.into_inner();
     let (others, hidden): (Vec<_>, Vec<_>) = (revisions.runs().iter().cloned().flatten())
         .map(|revision| revision..=revision)
@@ -62,4 +59,17 @@ pub(super) async fn refuse(
     );
     let code = if args.strict { failure::CONDITION_FAILED } else { failure::ERROR };
     Err(Failure::new(code, message).with_details(details))
+}
+
+/// Returns true if the server's history contains keys of the v2 API. Any error counts as false, because etcd
+/// and its proxy lack the route, and a tenant may neither call it nor use the v2 API.
+async fn reports_v2_history(client: &Client) -> bool {
+    #[derive(Deserialize)]
+    struct FoldersResponse {
+        v2_bytes: u64,
+    }
+    let Ok((_, body)) = client.user_page("/v1/folders?depth=0&limit=1").await else {
+        return false;
+    };
+    serde_json::from_slice(&body).is_ok_and(|page: FoldersResponse| page.v2_bytes > 0)
 }
