@@ -64,7 +64,12 @@ impl Uploader {
         let Some(owner) = &self.settings.owner else {
             return Ok(true);
         };
-        let labels = self.repository.owners().await?.remove(history).unwrap_or_default();
+        // Another owner's labels may be unreadable, which must not stop the backup.
+        let labels = if self.repository.has_owner(history, owner).await? {
+            vec![owner.clone()]
+        } else {
+            self.repository.owners().await?.remove(history).unwrap_or_default()
+        };
         if labels.is_empty() {
             self.repository.set_owner(history, owner).await?;
         }

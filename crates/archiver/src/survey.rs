@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use kvd_api::health::{Condition, ConditionName};
 use kvd_api::pb::kvdcommandpb::BackupState;
-use kvd_backup::{Catalog, Overview};
+use kvd_backup::{Catalog, Overview, is_foreign};
 use kvd_base::escape::shell_word;
 use kvd_state::backup::succession::{self, Summary};
 use kvd_state::error::Result;
@@ -44,14 +44,21 @@ impl Uploader {
         let mut overviews = Vec::new();
         let mut own_summaries = Vec::new();
         for name in names {
+            let labels = owners.remove(&name).unwrap_or_default();
             let other_catalog;
             let catalog = if name == history {
                 own_catalog
             } else {
-                other_catalog = Catalog::read(&self.repository, &name).await?;
+                other_catalog = match Catalog::read(&self.repository, &name).await {
+                    // Another owner's history must not hide the findings about this owner's.
+                    Err(error) if is_foreign(&labels, self.settings.owner.as_deref()) => {
+                        tracing::warn!(history = name, %error, "cannot list another owner's backup");
+                        continue;
+                    }
+                    result => result?,
+                };
                 &other_catalog
             };
-            let labels = owners.remove(&name).unwrap_or_default();
             // The listing may lack the label that this member has just written.
             if chooses_by_owner && (self.settings.is_among(&labels) || name == history && may_write)
             {

@@ -142,6 +142,14 @@ impl Repository {
         self.objects.put(&name, Bytes::new()).await
     }
 
+    /// Returns true if a history has the label `owner`.
+    ///
+    /// Fails with [`Error::Store`].
+    pub async fn has_owner(&self, history: &str, owner: &str) -> Result<bool> {
+        let labels = self.objects.list(&format!("{OWNERS_FOLDER}/{owner}")).await?;
+        Ok(labels.iter().any(|label| label.name.rsplit('/').next() == Some(history)))
+    }
+
     /// Returns the owners of each labelled history, sorted. A history with several labels belongs to all of
     /// them.
     ///

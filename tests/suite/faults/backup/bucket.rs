@@ -42,6 +42,8 @@ pub enum Behavior {
     NeedsKey(&'static str),
     /// Objects cannot be read.
     RefusesReads,
+    /// Folders of this name cannot be listed as a whole.
+    RefusesToList(&'static str),
     /// Puts need a checksum, and objects cannot be removed, as with Object Lock.
     Retains,
     /// Listings lack what was written in the last so many seconds.
@@ -227,6 +229,13 @@ async fn answer(
             return Ok(refusal(413, "EntityTooLarge"));
         }
         Behavior::RefusesReads if head.method == Method::GET && head.uri.query().is_none() => {
+            return Ok(refusal(403, "AccessDenied"));
+        }
+        Behavior::RefusesToList(folder)
+            if head.uri.query().is_some_and(|query| {
+                query.split('&').any(|parameter| parameter.ends_with(&format!("{folder}%2F")))
+            }) =>
+        {
             return Ok(refusal(403, "AccessDenied"));
         }
         Behavior::Retains

@@ -11,7 +11,7 @@ use kvd_tests::printed;
 use kvd_tests::wait::{self, DEADLINE};
 
 use super::audits::start;
-use super::bucket::Bucket;
+use super::bucket::{Behavior, Bucket};
 use super::{URL, kvutl, read, refused, restore, restore_member, status, wait_fresh, wait_status};
 
 /// Waits until `doctor` exits with `code` and prints `text`. Returns its output.
@@ -177,6 +177,27 @@ async fn a_clone_with_another_owner_starts_its_own_history() -> Result<()> {
     stranger.start_all().await?;
     let note = wait_doctor(&stranger.members[0], 0, "has backups of other owners").await?;
     ensure!(note.contains(&history) && !note.contains("has started empty"), "{note}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_another_owner_hides_stops_neither_the_backup_nor_its_findings() -> Result<()> {
+    let bucket = Bucket::start().await?;
+    let mut staging = start(&bucket, &["--backup-owner=staging"]).await?;
+    let hidden_history = back_up(&staging.members[0], "staging").await?;
+    staging.members[0].kill()?;
+    let mut production = start(&bucket, &["--backup-owner=production"]).await?;
+    let history = back_up(&production.members[0], "first").await?;
+
+    bucket.set(Behavior::RefusesToList("owners"));
+    production.members[0].kill()?;
+    production.restart(0).await?;
+    ensure!(back_up(&production.members[0], "second").await? == history);
+
+    bucket.set(Behavior::RefusesToList(hidden_history.leak()));
+    replace_disk(&mut production, None).await?;
+    wait_doctor(&production.members[0], 1, "has started empty").await?;
+    ensure!(production.members[0].log().contains("cannot list another owner's backup"));
     Ok(())
 }
 
