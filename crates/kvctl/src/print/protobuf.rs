@@ -44,7 +44,7 @@ impl Printer for ProtobufPrinter {
         let mut field = Vec::new();
         for pair in &response.kvs {
             field.clear();
-            prost::encoding::message::encode(KVS_FIELD, pair, &mut field);
+            prost::encoding::bytes::encode(KVS_FIELD, pair, &mut field);
             to.out.write_all(&field)?;
         }
         let RangeResponse { more, count, .. } = *response;
