@@ -16,7 +16,7 @@ concurrency:
 
 env:
   # Warnings are errors, so the lints of a newer Rust must not arrive unannounced.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   test:
@@ -28,8 +28,7 @@ jobs:
           # .ci/released builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy,rustfmt
+      - uses: ./.github/actions/toolchains
       # .ci/run installs etcd-server, whose service would occupy kvd's default ports.
       - run: sudo systemctl mask etcd.service
       # nightly.yaml runs the skipped checks.

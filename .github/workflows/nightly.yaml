@@ -12,8 +12,8 @@ permissions:
   contents: read
 
 env:
-  # The same as in ci.yaml. Only the fuzzers use the nightly compiler.
-  RUSTUP_TOOLCHAIN: 1.95.0
+  # The same as in ci.yaml and .ci/release. Only the fuzzers use the nightly compiler.
+  RUSTUP_TOOLCHAIN: 1.100.1
 
 jobs:
   nightly:
@@ -23,10 +23,11 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" nightly --profile minimal && cargo install --locked cargo-fuzz
+      - uses: ./.github/actions/toolchains
+      - run: rustup toolchain install nightly --profile minimal && cargo install --locked cargo-fuzz
       - run: sudo apt-get update && sudo apt-get install -y haproxy nginx-light spin strace
       - run: >-
-          curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.1/etcd-v3.7.1-linux-amd64.tar.gz |
+          curl -fsSL https://github.com/etcd-io/etcd/releases/download/v3.7.5/etcd-v3.7.5-linux-amd64.tar.gz |
           tar -xz --strip-components=1 -C "$RUNNER_TEMP"
       # The other targets of `make nightly` have their own jobs, because a job may take at most six hours.
       # Ubuntu 24.04 restricts user namespaces, so only root can run the tests that need namespaces.
@@ -46,7 +47,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - run: sudo apt-get update && sudo apt-get install -y nginx-light
       # Ubuntu 24.04 restricts user namespaces, so only root can run the tests that need namespaces.
       - run: >-
@@ -61,7 +62,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       # Creating cgroups requires root.
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" make growth
 
@@ -72,7 +73,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - run: make year
 
   incidents:
@@ -82,7 +83,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - run: sudo apt-get update && sudo apt-get install -y faketime nftables
       - run: sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN" make incidents
 
@@ -99,8 +100,7 @@ jobs:
           # The job `upgrade` builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - run: apt-get update && apt-get install -y e2fsprogs mmdebstrap qemu-system-x86
       # The checkout belongs to the runner's user, and the container runs as root.
       - run: git config --global --add safe.directory "$PWD"
@@ -120,8 +120,7 @@ jobs:
           # .ci/released builds the last release from the history.
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - run: >-
           sudo env "PATH=$PATH" "RUSTUP_HOME=$HOME/.rustup" "RUSTUP_TOOLCHAIN=$RUSTUP_TOOLCHAIN"
           KVD_CI_COMPLETE=1 KVD_CI_ONLY=${{ matrix.check }} .ci/run
@@ -130,9 +129,6 @@ jobs:
   programs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
-    env:
-      # Supplies the licence notices, so it is the version that .ci/release builds with.
-      RUSTUP_TOOLCHAIN: 1.90.0
     steps:
       - uses: actions/checkout@v4
         with:
@@ -156,8 +152,7 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-      - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: ./.github/actions/toolchains
       - if: matrix.target == 'aarch64'
         run: sudo apt-get update && sudo apt-get install -y gcc-aarch64-linux-gnu libc6-dev-arm64-cross qemu-user
       - run: make ${{ matrix.target }}
@@ -180,7 +175,7 @@ jobs:
       matrix:
         include:
           - { target: advisories, tool: cargo-deny@0.19.0 }
-          - { target: semver, tool: cargo-semver-checks@0.51.0 }
+          - { target: semver, tool: cargo-semver-checks@0.52.0 }
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

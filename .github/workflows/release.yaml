@@ -26,7 +26,6 @@ jobs:
     needs: check
     uses: ./.github/workflows/ci.yaml
 
-  # Builds with the oldest supported Rust.
   build:
     needs: check
     strategy:
@@ -37,7 +36,7 @@ jobs:
     timeout-minutes: 150
     env:
       # Supplies the licence notices, so it is the version that .ci/release builds with.
-      RUSTUP_TOOLCHAIN: 1.90.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - uses: actions/checkout@v4
         with:

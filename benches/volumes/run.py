@@ -194,7 +194,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory(prefix="kvd-volumes-") as folder, contextlib.chdir(folder):
         # Go may download modules, so it runs before the network is isolated.
         run("go", "-C", HERE.parent / "fleet", "build", "-o", Path(folder, "crowd"), "./crowd")
-        run("cc", "-O2", HERE / "volume.c", "-o", "volume")
+        run("cc", "-std=gnu23", "-O2", HERE / "volume.c", "-o", "volume")
         isolate()
         failures = [failure for scene, volume in runs for failure in play(options.server, scene, volume)]
     if failures:

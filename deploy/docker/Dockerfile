@@ -9,9 +9,9 @@
 # Debian's Docker has no buildx, so this file must not use BuildKit's extensions.
 
 # The same Debian release as in the stage `bare`, whose glibc the programs use.
-FROM docker.io/library/rust:1.90-trixie AS build
+FROM docker.io/library/rust:1.100-trixie AS build
 # cargo-auditable embeds the list of crates in each program, where image scanners find it.
-RUN cargo install --locked cargo-auditable@0.7.7
+RUN cargo install --locked cargo-auditable@0.7.8
 WORKDIR /src
 COPY . .
 # /out is the image's file system: the programs, their etcd aliases, the licences, and directories that stay writable

@@ -6,7 +6,7 @@ pub const JETCD: &str = r#"mvn -q -B -f "$SOURCES/java/pom.xml" exec:exec -Dexec
 
 /// The library's generated code and its lock do not work with later protobuf and tenacity.
 pub const PYTHON_ETCD3: &str = "python3 -m pip install -q --no-compile --target . \
-    etcd3==0.12.0 grpcio==1.62.3 protobuf==3.20.3 tenacity==6.3.1";
+    etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 tenacity==6.3.1";
 
 pub const ETCD3GW: &str = "python3 -m pip install -q --no-compile --target . etcd3gw==2.8.0";
 

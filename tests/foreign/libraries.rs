@@ -80,7 +80,7 @@ async fn jetcd_keeps_a_watch_while_it_cancels_others() -> Result<()> {
 async fn grpcio_keeps_a_watch_while_it_cancels_calls() -> Result<()> {
     let run = "export PYTHONPATH=$CARGO_TARGET_DIR/grpcio
         python3 -c 'import grpc' || python3 -m pip install -q --only-binary :all: \
-            --target $PYTHONPATH grpcio==1.62.3
+            --target $PYTHONPATH grpcio==1.86.1
         python3 cancels.py";
     passes("python", "sh", &["-ec", run]).await
 }

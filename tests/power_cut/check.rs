@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_tests::requests;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::disk::{Disk, Lies};
 use crate::history::{Change, History, Model, key_name, value_of};

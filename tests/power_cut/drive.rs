@@ -15,7 +15,7 @@ use kvd_api::pb::etcdserverpb::{
     CompactionRequest, DefragmentRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::transport::Channel;
 
 use crate::disk::Disk;

@@ -185,15 +185,15 @@ async fn a_disk_that_lies_is_caught() -> Result<()> {
     let answered_at = recorded.history.writes[8].answered_at;
     let before = recorded.trace.events.iter().take_while(|event| event.end <= answered_at);
     let cut = Cut { events: before.count(), survives: Survives::Nothing };
-    let (_, random) = Cut::draw(recorded.seed, &recorded.trace);
+    let random = || Cut::draw(recorded.seed, &recorded.trace).1;
     for (what, lies, expected) in lies {
-        let result = check("redb", trace, (&cut, random.clone()), lies, &ports, &work).await;
+        let result = check("redb", trace, (&cut, random()), lies, &ports, &work).await;
         let Err(error) = result else { bail!("a disk that lies about {what} was not caught") };
         let reason = error.to_string();
         println!("a disk that lies about {what}: {reason}");
         ensure!(reason.contains(expected), "for another reason: {reason}");
         std::fs::remove_dir_all(&work)?;
     }
-    check("redb", trace, (&cut, random), HONEST, &ports, &work).await?;
+    check("redb", trace, (&cut, random()), HONEST, &ports, &work).await?;
     Ok(())
 }

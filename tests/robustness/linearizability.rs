@@ -13,7 +13,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::history::{Input, Operation, Output};
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 async fn run(size: usize, length: Duration, arguments: &[&str]) -> Result<Histories> {

@@ -11,7 +11,7 @@ use kvd_client::{Client, Error, GetOptions, PutOptions, WatchOptions};
 use kvd_tests::cluster::Cluster;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinHandle;
 
 const WRITERS: usize = 8;

@@ -24,7 +24,7 @@ use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore};
+use rand::{Rng, RngExt};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
 

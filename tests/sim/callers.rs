@@ -12,7 +12,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::requests;
 use kvd_tests::workload::{SHORT_TIMEOUT, Way};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 

@@ -8,7 +8,7 @@ use hyper_util::rt::TokioIo;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::{PutRequest, RangeRequest};
 use kvd_raft::disk::{Disk, SimDisk};
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::{sleep, timeout};

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use kvd_api::pb::etcdserverpb::RangeRequest;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_tests::requests;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 

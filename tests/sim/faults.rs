@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 
 use crate::cluster::Cluster;

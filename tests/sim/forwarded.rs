@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
 use kvd_raft::disk::{Fault, FaultPoint};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, sleep_until};
 use tonic::transport::Channel;

@@ -13,7 +13,7 @@ use anyhow::{Context, Result, bail, ensure};
 use kvd_client::{Client, GetOptions, PutOptions, WatchOptions, WireError};
 use kvd_tests::workload::{self, Histories, Workload};
 use kvd_tests::{requests, wait};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use tokio::task::JoinHandle;

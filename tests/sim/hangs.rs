@@ -11,7 +11,7 @@ use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_base::disk_calls::HUNG_AFTER;
 use kvd_raft::Bug;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -19,7 +19,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};

@@ -23,7 +23,7 @@ use kvd_api::pb::etcdserverpb::{
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tonic::transport::Channel;
 

@@ -14,7 +14,7 @@ use kvd_api::pb::etcdserverpb::PutRequest;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_raft::Bug;
 use kvd_tests::requests;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};

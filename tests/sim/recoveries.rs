@@ -22,7 +22,7 @@ use kvd_raft::{Bug, Role};
 use kvd_state::config::Join;
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::time::{sleep, timeout};

@@ -18,7 +18,7 @@ use kvd_api::pb::kvdcommandpb::follow_state::Phase;
 use kvd_tests::require;
 use kvd_tests::wait;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};

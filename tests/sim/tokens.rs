@@ -15,7 +15,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request};

@@ -13,7 +13,7 @@ use kvd_api::pb::etcdserverpb::watch_request::RequestUnion;
 use kvd_api::pb::etcdserverpb::{WatchProgressRequest, WatchRequest};
 use kvd_tests::workload::Way;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tonic::transport::Channel;

@@ -3,8 +3,8 @@
 //! `cargo test --test clusters` builds the suite, but not the programs that the suite starts. Without this
 //! check, it would test the server as it was before an edit.
 //!
-//! Each compilation of a crate leaves a dep-info file, `deps/CRATE-HASH.d`, which lists the files that the
-//! compiler read. A crate has several: for its unit tests, for clippy and for each set of features. The
+//! Each compilation of a crate leaves a dep-info file in `build/PACKAGE/HASH/out`, which lists the files that
+//! the compiler read. A crate has several: for its unit tests, for clippy and for each set of features. The
 //! program is up to date if each of its crates has one such list in which no file has changed. An edit of a
 //! file with only unit tests therefore does not count. Changes to manifests and flags are not detected.
 //!
@@ -31,7 +31,7 @@ pub(crate) fn changed_crate(
     name: &str,
 ) -> io::Result<Option<PathBuf>> {
     let linked_at = modified_at(&build_folder.join(name))?;
-    let dep_infos = read_dep_infos(workspace, &build_folder.join("deps"))?;
+    let dep_infos = read_dep_infos(workspace, &build_folder.join("build"))?;
     for folder in crates_of(workspace, name)? {
         let roots = ["src/lib.rs", "src/main.rs"].map(|root| folder.join(root));
         let is_compiled = roots.iter().filter(|root| root.exists()).all(|root| {
@@ -68,12 +68,27 @@ fn crates_of(workspace: &Path, program: &str) -> io::Result<BTreeSet<PathBuf>> {
     Ok(folders)
 }
 
-fn read_dep_infos(workspace: &Path, deps: &Path) -> io::Result<Vec<DepInfo>> {
+fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(folder)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+/// Returns the files that compiling the workspace's packages has left in `build`.
+fn outputs(build: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for package in list(build)? {
+        if package.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"kv")) {
+            for unit in list(&package)?.iter().filter(|unit| unit.join("out").exists()) {
+                files.extend(list(&unit.join("out"))?);
+            }
+        }
+    }
+    Ok(files)
+}
+
+fn read_dep_infos(workspace: &Path, build: &Path) -> io::Result<Vec<DepInfo>> {
     let mut dep_infos = Vec::new();
-    for entry in fs::read_dir(deps)? {
-        let path = entry?.path();
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        if !name.starts_with("kv") || !name.ends_with(".d") {
+    for path in outputs(build)? {
+        if path.extension().is_none_or(|extension| extension != "d") {
             continue;
         }
         // In the syntax of make, each source is the target of an empty rule.
@@ -96,9 +111,7 @@ fn build_script_inputs(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
     let mut inputs = vec![script];
     if folder.join("proto").exists() {
-        for entry in fs::read_dir(folder.join("proto"))? {
-            inputs.push(entry?.path());
-        }
+        inputs.extend(list(&folder.join("proto"))?);
     }
     Ok(inputs)
 }
@@ -131,10 +144,10 @@ mod tests {
         (2, "crates/a/src/lib.rs", ""),
         (2, "crates/a/src/tests.rs", ""),
         (2, "docs/a page.md", ""),
-        (1, "debug/deps/kvd_a-old.d", "crates/a/src/lib.rs:"),
-        (3, "debug/deps/kvd_a-lib.d", "crates/a/src/lib.rs:\ndocs/a\\ page.md:"),
-        (3, "debug/deps/kvd_a-test.d", "crates/a/src/lib.rs:\ndocs/a\\ page.md:\ncrates/a/src/tests.rs:"),
-        (3, "debug/deps/kvd-bin.d", "kvd-bin: crates/kvd/src/main.rs\n\ncrates/kvd/src/main.rs:"),
+        (1, "debug/build/kvd-a/old/out/kvd_a.d", "crates/a/src/lib.rs:"),
+        (3, "debug/build/kvd-a/lib/out/kvd_a.d", "crates/a/src/lib.rs:\ndocs/a\\ page.md:"),
+        (3, "debug/build/kvd-a/test/out/kvd_a.d", "crates/a/src/lib.rs:\ndocs/a\\ page.md:\ncrates/a/src/tests.rs:"),
+        (3, "debug/build/kvd/bin/out/kvd.d", "kvd-bin: crates/kvd/src/main.rs\n\ncrates/kvd/src/main.rs:"),
         (4, "debug/kvd", ""),
     ];
 
@@ -167,7 +180,7 @@ mod tests {
 
     #[test]
     fn the_program_is_stale_until_it_is_linked_again() {
-        let steps = ["crates/a/src/lib.rs", "debug/deps/kvd_a-lib.d", "debug/kvd"];
+        let steps = ["crates/a/src/lib.rs", "debug/build/kvd-a/lib/out/kvd_a.d", "debug/kvd"];
         assert!(is_stale_after_writing(&steps[..2]));
         assert!(!is_stale_after_writing(&steps));
     }

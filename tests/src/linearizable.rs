@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn it_says_what_trying_every_order_says() {
         use rand::rngs::StdRng;
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
         let mut random = StdRng::seed_from_u64(1);
         let mut linearizable = 0;
         let rounds = 3_000;

@@ -46,7 +46,8 @@ pub fn binary(name: &str) -> Result<PathBuf> {
         return Ok(path.into());
     }
     let test = std::env::current_exe()?;
-    let folder = test.ancestors().nth(2).context("a test lies in target/PROFILE/deps")?;
+    let folder =
+        test.ancestors().nth(5).context("a test lies in PROFILE/build/PACKAGE/HASH/out")?;
     let mut up_to_date = UP_TO_DATE.lock().unwrap_or_else(PoisonError::into_inner);
     if !up_to_date.contains(name) {
         check_built(folder, name)?;

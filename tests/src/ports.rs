@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, bail};
-use rand::Rng;
+use rand::RngExt;
 use tokio::net::TcpSocket;
 
 const FIRST: u16 = 20_000;

@@ -12,7 +12,7 @@ pub fn compile(folder: &Path, name: &str, source: &str) -> Result<PathBuf> {
     std::fs::write(&file, source)?;
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let output = Command::new(&compiler)
-        .args(["-shared", "-fPIC", "-O1", "-o"])
+        .args(["-std=gnu23", "-shared", "-fPIC", "-O1", "-o"])
         .args([&library, &file])
         .args(["-ldl", "-lpthread"])
         .output()

@@ -7,7 +7,7 @@ use futures_util::future::try_join_all;
 use kvd_client::Client;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 
 use crate::servers::{Cluster, Kind, Start};

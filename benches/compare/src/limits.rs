@@ -30,7 +30,7 @@ pub fn build_cold_reads(folder: &Path) -> Result<PathBuf> {
     let library = source.with_extension("so");
     fs::write(&source, include_str!("cold_reads.c"))?;
     let status = Command::new("cc")
-        .args(["-O2", "-shared", "-fPIC", "-o"])
+        .args(["-std=gnu23", "-O2", "-shared", "-fPIC", "-o"])
         .args([&library, &source])
         .status()
         .context("--cold-reads: cannot run cc")?;

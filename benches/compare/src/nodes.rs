@@ -25,7 +25,7 @@ use kvd_api::wire::WatchResponse;
 use kvd_tests::requests;
 use prost::Message;
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use serde::Serialize;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;

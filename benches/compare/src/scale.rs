@@ -9,7 +9,7 @@ use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kvd_client::{Client, DeleteOptions, GetOptions, Op, PutOptions, Txn};
 use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde::Serialize;
 use tokio::time::{interval, sleep};

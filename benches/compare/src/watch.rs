@@ -16,7 +16,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_api::wire::WatchResponse;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_stream::StreamExt;

@@ -4,7 +4,7 @@
 
 use std::collections::HashSet;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 
 use kvd_api::pb::mvccpb::KeyValue;
@@ -87,7 +87,12 @@ impl SnapshotFile {
         let mut reader = BufReader::with_capacity(1 << 20, File::open(&self.path).map_err(at)?);
         let mut hasher = Sha256::new();
         let content = self.length - HASH_BYTES as u64;
-        io::copy(&mut reader.by_ref().take(content), &mut hasher).map_err(at)?;
+        let mut database = reader.by_ref().take(content);
+        while let bytes @ [_, ..] = database.fill_buf().map_err(at)? {
+            hasher.update(bytes);
+            let length = bytes.len();
+            database.consume(length);
+        }
         let mut expected = [0; HASH_BYTES];
         reader.read_exact(&mut expected).map_err(at)?;
         let actual = hasher.finalize();

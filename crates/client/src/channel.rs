@@ -439,11 +439,10 @@ impl Slot {
         }
     }
 
-    /// Boxed, because Rust 1.90 cannot prove that tonic's future is `Send` inside an `async fn`.
-    fn connect(
+    async fn connect(
         &self,
         liveness: Arc<Liveness>,
-    ) -> BoxFuture<'_, std::result::Result<Channel, tonic::transport::Error>> {
+    ) -> std::result::Result<Channel, tonic::transport::Error> {
         let is_verified = self.verifier.is_some();
         let limit = self.dial_timeout;
         let route = self.route.clone();
@@ -462,7 +461,7 @@ impl Slot {
                 Ok(TokioIo::new(Box::new(stream) as Box<dyn Duplex>))
             })
         });
-        Box::pin(self.dialer.connect_with_connector(connector))
+        self.dialer.connect_with_connector(connector).await
     }
 
     /// Connects and waits for a first response, within twice the dial timeout.

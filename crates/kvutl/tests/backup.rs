@@ -20,7 +20,7 @@ use kvd_raft::Member;
 use kvd_state::datadir::snapshot;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const OPERATIONS: u64 = 10_000;
 

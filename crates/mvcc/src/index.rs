@@ -203,6 +203,7 @@ impl Index {
         let current = guard.current;
         assert!(current >= previous, "the revision went backwards from {previous} to {current}");
         self.store_revisions(&guard);
+        RwLockWriteGuard::unlock_fair(guard);
     }
 
     fn store_revisions(&self, guard: &IndexContent) {
@@ -399,12 +400,13 @@ impl Index {
     ) -> Vec<Previous> {
         let mut state = self.state.write();
         debug_assert!(revision.main > state.current, "a change must be above the current revision");
-        keys.map(|key| {
+        let previous = Vec::from_iter(keys.map(|key| {
             let previous = state.delete(key, revision);
             revision.sub += i64::from(previous.is_some());
             previous
-        })
-        .collect()
+        }));
+        RwLockWriteGuard::unlock_fair(state);
+        previous
     }
 
     /// Makes all changes up to `revision` visible.

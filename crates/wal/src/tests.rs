@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::mpsc;
 
 use bytes::Bytes;
-use goldenscript::{ArgumentConsumer, Command};
+use goldenscript::{Argument, ArgumentConsumer, Command};
 
 use crate::disk::SimDisk;
 use crate::record::{FRAME_HEADER_BYTES, FrameHeader};
@@ -43,15 +43,17 @@ macro_rules! scripts {
 scripts! { append segments torn_tail damage purge refusals commit }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &Command) -> Outcome {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, _: &goldenscript::Context) -> Outcome {
         let mut args = command.consume_args();
         let output = match command.name.as_str() {
             "open" => self.open(&mut args)?,
             "append" => self.append(&mut args)?,
             "vote" => {
-                let term = args.lookup_parse("term")?.unwrap_or(0);
-                let node = args.lookup_parse("node")?.unwrap_or(0);
-                let committed = args.lookup_parse("won")?.unwrap_or(false);
+                let term = args.take_key("term").map_or(Ok(0), str::parse)?;
+                let node = args.take_key("node").map_or(Ok(0), str::parse)?;
+                let committed = args.take_key("won").map_or(Ok(false), str::parse)?;
                 let (done, outcome) = mpsc::channel();
                 let done = Box::new(move |result| done.send(result).expect("a listener"));
                 self.wal()?.save_vote(Vote { term, node, committed }, done)?;
@@ -59,17 +61,17 @@ impl goldenscript::Runner for Runner {
                 String::new()
             }
             "commit" => {
-                let id = id(&args.next_pos().ok_or("which id")?.value)?;
+                let id = id(args.next_pos().ok_or("which id")?)?;
                 self.wal()?.save_committed(id);
                 String::new()
             }
             "truncate" => {
-                let id = id(&args.next_pos().ok_or("which id")?.value)?;
+                let id = id(args.next_pos().ok_or("which id")?)?;
                 self.wal()?.truncate_after(id)?;
                 self.wait_for_writer()?
             }
             "purge" => {
-                let id = id(&args.next_pos().ok_or("which id")?.value)?;
+                let id = id(args.next_pos().ok_or("which id")?)?;
                 self.wal()?.purge(id.ok_or("an id")?)?;
                 self.wait_for_writer()?
             }
@@ -98,7 +100,7 @@ impl goldenscript::Runner for Runner {
             }
             other => return Err(format!("unknown command {other}").into()),
         };
-        args.reject_rest()?;
+        args.reject_next()?;
         Ok(output)
     }
 }
@@ -126,11 +128,11 @@ impl Runner {
     }
 
     fn open(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome {
-        let cluster = args.lookup_parse("cluster")?.unwrap_or(1);
-        let member = args.lookup_parse("member")?.unwrap_or(2);
+        let cluster = args.take_key("cluster").map_or(Ok(1), str::parse)?;
+        let member = args.take_key("member").map_or(Ok(2), str::parse)?;
         let mut options = Options::new(DIR, cluster, member);
-        options.segment_bytes = args.lookup_parse("segment")?.unwrap_or(1024);
-        options.cache_entries_max = args.lookup_parse("cache")?.unwrap_or(100);
+        options.segment_bytes = args.take_key("segment").map_or(Ok(1024), str::parse)?;
+        options.cache_entries_max = args.take_key("cache").map_or(Ok(100), str::parse)?;
         options.disk = Arc::new(self.disk.clone());
         self.wal = Some(Wal::open(options)?);
         self.state()
@@ -138,12 +140,13 @@ impl Runner {
 
     /// Runs a script command such as `append 1.5 1.6=text size=100`, as one batch.
     fn append(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome {
-        let size: usize = args.lookup_parse("size")?.unwrap_or(0);
+        let size: usize = args.take_key("size").map_or(Ok(0), str::parse)?;
         let mut entries = Vec::new();
-        for arg in args.rest() {
-            let (position, text) = match &arg.key {
-                Some(key) => (key, arg.value.as_str()),
-                None => (&arg.value, ""),
+        for arg in args {
+            let (position, text) = match arg {
+                Argument::KeyValue(position, text) => (position, text.as_str()),
+                Argument::Positional(position) => (position, ""),
+                _ => return Err(format!("not an entry: {arg}").into()),
             };
             let mut data = text.as_bytes().to_vec();
             data.resize(data.len().max(size), b'.');
@@ -167,7 +170,7 @@ impl Runner {
     }
 
     fn read(&mut self, args: &mut ArgumentConsumer<'_>) -> Outcome {
-        let bytes = args.lookup_parse("bytes")?.unwrap_or(usize::MAX);
+        let bytes = args.take_key("bytes").map_or(Ok(usize::MAX), str::parse)?;
         let first = args.next_pos().ok_or("from where")?.parse()?;
         let end = args.next_pos().ok_or("to where")?.parse()?;
         let mut output = String::new();

@@ -7,7 +7,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::v3lockpb::LockRequest;
 use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_tests::requests;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::sleep;
 use tonic::Request;
 

@@ -18,7 +18,7 @@ use kvd_api::pb::v3lockpb::lock_client::LockClient;
 use kvd_api::pb::v3lockpb::{LockRequest, UnlockRequest};
 use kvd_client::{Client, Session};
 use kvd_tests::requests;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

@@ -15,7 +15,7 @@ use kvd_api::pb::etcdserverpb::{
 };
 use kvd_tests::requests::put;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};

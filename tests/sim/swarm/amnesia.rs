@@ -17,7 +17,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use kvd_tests::workload::Way;
 use kvd_tests::{damage, requests};
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::SliceRandom;
 use tokio::time::{sleep, timeout};
 

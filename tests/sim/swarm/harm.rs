@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::etcdserverpb::request_op::Request;
 use kvd_tests::damage;
 use kvd_tests::requests::put;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom;
 use tokio::time::sleep;
 

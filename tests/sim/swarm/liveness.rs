@@ -10,7 +10,7 @@ use kvd_api::error::WireError;
 use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_tests::requests::put;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use tokio::time::{sleep, timeout};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kvd_mvcc::EngineKind;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::actions::Action;
 use super::harm::Harm;

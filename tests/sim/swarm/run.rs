@@ -10,7 +10,7 @@ use kvd_base::ids::MemberId;
 use kvd_mvcc::EngineKind;
 use kvd_state::config::Join;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use tokio::task::JoinSet;

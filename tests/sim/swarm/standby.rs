@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use kvd_api::pb::mvccpb::KeyValue;
-use rand::Rng;
+use rand::RngExt;
 
 use super::run::{Run, STANDBY, place};
 use crate::cluster::Cluster;

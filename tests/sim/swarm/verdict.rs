@@ -10,7 +10,7 @@ use kvd_api::pb::etcdserverpb::kv_client::KvClient;
 use kvd_api::pb::mvccpb::KeyValue;
 use kvd_tests::requests;
 use kvd_tests::workload::Way;
-use rand::Rng;
+use rand::RngExt;
 use tokio::time::{sleep, timeout};
 
 use super::actions::{FILLER, LAST_KEY, delete};

@@ -24,7 +24,7 @@ use kvd_tests::member::Member;
 use kvd_tests::requests::{self, put};
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
-use rand::{Rng, RngCore, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tonic::Streaming;
 use tonic::codec::CompressionEncoding::Gzip;
 use tonic::transport::Channel;

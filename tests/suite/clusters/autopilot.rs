@@ -24,7 +24,7 @@ use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -190,8 +190,8 @@ async fn a_member_that_comes_while_the_quorum_is_lost_waits_and_says_so() -> Res
     set.wait_members(0, &["db-0", "db-1", "db-2"]).await?;
 
     // Checks the three output formats. Followers must report the same as the leader.
-    for index in 0..3 {
-        let json = set.members[index].kvctl(&["autopilot", "status", "-w", "json"])?;
+    for (index, member) in set.members[..3].iter().enumerate() {
+        let json = member.kvctl(&["autopilot", "status", "-w", "json"])?;
         let status: Value = serde_json::from_slice(&json.stdout)?;
         ensure!(status["from_leader"] == true && status["voters"] == 3, "{status:#}");
         ensure!(status["failure_tolerance"] == 1, "{status:#}");

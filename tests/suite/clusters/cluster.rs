@@ -153,8 +153,8 @@ async fn a_member_with_another_initial_cluster_is_kept_out() -> Result<()> {
     cluster.members[1].start(&right)?;
     let wrong = right.replace("m1=", "mx=").replace("m0=http://127.0.0.1", "m0=http://localhost");
     cluster.members[2].start(&wrong)?;
-    for member in 0..2 {
-        cluster.members[member].wait_ready(kvd_tests::cluster::READY_DEADLINE).await?;
+    for member in &mut cluster.members[..2] {
+        member.wait_ready(kvd_tests::cluster::READY_DEADLINE).await?;
     }
     put_many(&cluster, 0, "k", 5).await?;
     let stranger = &cluster.members[2];

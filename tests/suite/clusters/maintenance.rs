@@ -18,7 +18,7 @@ use kvd_tests::panics::CheckedOutput;
 use kvd_tests::process::{Process, kvd};
 use kvd_tests::wait::{self, SHORT_DEADLINE};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tonic::Code;
 
 use crate::stalls::{stalling_disks, until_a_write_waits};

@@ -16,7 +16,7 @@ use kvd_tests::wait::LONG_DEADLINE;
 use kvd_tests::workload::{self, Histories, Options, SHORT_TIMEOUT, Workload};
 use kvd_tests::{http, wait};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::sleep;
 

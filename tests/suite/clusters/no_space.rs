@@ -18,7 +18,7 @@ use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs, requests};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 
 const QUOTA: &str = "--quota-backend-bytes=8000000";
 

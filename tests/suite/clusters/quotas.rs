@@ -15,7 +15,7 @@ use kvd_tests::panics::CheckedOutput;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{http, programs};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const FULL: &str = "etcdserver: mvcc: database space exceeded: ";
 

@@ -26,7 +26,7 @@ use kvd_tests::process::{Process, kvd};
 use kvd_tests::programs::{self, etcd};
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;

@@ -18,7 +18,7 @@ use kvd_tests::require;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use rustix::process::Signal;
 
 use crate::stalls::{stalling_disks, until_a_write_waits};

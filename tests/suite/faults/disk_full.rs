@@ -16,7 +16,7 @@ use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait;
 use rand::rngs::StdRng;
-use rand::{RngCore, SeedableRng};
+use rand::{Rng, SeedableRng};
 use tonic::{Code, Status};
 
 /// MiB of a small disk for log and store. The log's first segment takes 64 MiB. The rest is enough

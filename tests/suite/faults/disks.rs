@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::wait::SHORT_DEADLINE;
 use kvd_tests::{requests, shim};
-use rand::RngCore;
+use rand::Rng;
 
 pub(crate) async fn get(cluster: &Cluster, member: usize, key: &str) -> Result<Option<Bytes>> {
     let request = requests::get(key.to_owned());

@@ -9,7 +9,7 @@ use kvd_tests::member::Member;
 use kvd_tests::requests;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
-use rand::RngCore;
+use rand::Rng;
 use tonic::Streaming;
 
 /// Size of the store in MiB. It is more than the buffers between the member and a client hold.

@@ -16,7 +16,7 @@ use kvd_tests::requests;
 use kvd_tests::secure::Identity;
 use kvd_tests::wait::{self, DEADLINE};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

@@ -15,7 +15,7 @@ use kvd_tests::relay::Network;
 use kvd_tests::workload::{self, Histories, Options, Workload};
 use kvd_tests::{programs, wait};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
 use crate::start_program;

@@ -13,7 +13,7 @@ use kvd_base::clock::unix_seconds;
 use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 
 use crate::memory::{Memory, Order};
@@ -203,8 +203,8 @@ impl LongHistory {
             name: HISTORY.to_owned(),
             planner: Planner::new(catalog, Some(end.id)),
         });
-        let mut points = Vec::from_iter(self.deltas.choose_multiple(&mut self.random, 3).copied());
-        points.extend(self.faults.choose_multiple(&mut self.random, 3));
+        let mut points = Vec::from_iter(self.deltas.sample(&mut self.random, 3).copied());
+        points.extend(self.faults.sample(&mut self.random, 3));
         for point in points {
             let seconds = point.seconds + self.random.random_range(-20..20);
             for target in [Target::Revision(point.revision), Target::Time(seconds)] {

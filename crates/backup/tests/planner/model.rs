@@ -25,7 +25,7 @@ use kvd_backup::{
 use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::runtime::Runtime;
 
 use crate::cluster::{Cluster, Upload, record};

@@ -11,7 +11,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use kvd_base::go::quote::quote;
 use kvd_base::token_bucket::TokenBucket;
 use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
-use rand::Rng;
+use rand::RngExt;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use kvd_client::pb::response_op::Response;
 use kvd_client::pb::{AlarmMember, AlarmType, Member, ResponseHeader, ResponseOp};
-use prost::Message as _;
 
 use super::*;
 

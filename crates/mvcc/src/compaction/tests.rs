@@ -6,7 +6,7 @@ use kvd_api::pb::mvccpb::KeyValue;
 use kvd_base::seed::seed;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::{Options, Position, Writer, copied_record};

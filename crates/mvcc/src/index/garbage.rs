@@ -10,6 +10,8 @@ use std::collections::BinaryHeap;
 use std::collections::binary_heap::PeekMut;
 use std::ops::Bound;
 
+use parking_lot::RwLockWriteGuard;
+
 use super::key_index::{KeyIndex, RecordId, Removed};
 use super::key_tree::{CountLimits, Key};
 use super::run::Run;
@@ -101,7 +103,8 @@ impl Index {
                 *keys_left = keys_left.saturating_sub(work);
                 remains
             });
-            drop(state);
+            // Otherwise the next slice would take the lock before a waiting thread has woken up.
+            RwLockWriteGuard::unlock_fair(state);
             while removed.records.len() >= RUN_RECORDS || removed.list_part() {
                 if removed.records.len() >= RUN_RECORDS {
                     compacted.garbage.add_run(&mut removed.records);

@@ -5,7 +5,7 @@ use std::thread;
 
 use kvd_base::seed::seed;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 

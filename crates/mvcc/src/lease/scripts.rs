@@ -48,16 +48,22 @@ impl Runner {
 }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
-        let now: u64 = args.lookup_parse("now")?.unwrap_or(0);
-        let ttl: i64 = args.lookup_parse("ttl")?.unwrap_or(0);
-        let left: i64 = args.lookup_parse("left")?.unwrap_or(0);
-        let limit: usize = args.lookup_parse("limit")?.unwrap_or(100);
-        let from = args.lookup_parse("from")?;
-        let to = args.lookup_parse("to")?;
-        let position = args.next_pos().map(|arg| arg.value.clone());
-        args.reject_rest()?;
+        let now: u64 = args.take_key("now").map_or(Ok(0), str::parse)?;
+        let ttl: i64 = args.take_key("ttl").map_or(Ok(0), str::parse)?;
+        let left: i64 = args.take_key("left").map_or(Ok(0), str::parse)?;
+        let limit: usize = args.take_key("limit").map_or(Ok(100), str::parse)?;
+        let from = args.take_key("from").map(str::parse).transpose()?;
+        let to = args.take_key("to").map(str::parse).transpose()?;
+        let position = args.next_pos().map(str::to_owned);
+        args.reject_next()?;
         let id = || -> Result<i64, Box<dyn Error>> {
             Ok(position.as_deref().ok_or("which lease?")?.parse()?)
         };

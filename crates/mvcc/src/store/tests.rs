@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use goldenscript::Argument;
 use kvd_api::pb::mvccpb::KeyValue;
 use prost::Message;
 use tempfile::TempDir;
@@ -95,35 +96,42 @@ fn unescape(text: &str) -> Vec<u8> {
 }
 
 /// `key=value` puts, `-key` deletes, `?key` reads.
-fn change(txn: &mut WriteTxn<'_>, args: &[goldenscript::Argument], lease: i64) -> Outcome<String> {
+fn change(txn: &mut WriteTxn<'_>, args: &[Argument], lease: i64) -> Outcome<String> {
     let mut output = String::new();
     for arg in args {
-        if let Some(key) = &arg.key {
-            let key = Bytes::from(unescape(key));
-            let value = Bytes::from(arg.value.clone());
-            txn.put(key, value, lease)?;
-        } else if let Some(key) = arg.value.strip_prefix('-') {
-            let (deleted, _) = txn.delete_range(key.as_bytes(), b"", false)?;
-            writeln!(output, "deleted {deleted}")?;
-        } else if let Some(key) = arg.value.strip_prefix('?') {
-            let range = txn.range(key.as_bytes(), b"", &RangeOptions::default())?;
-            write!(output, "{}", show_all(&range)?)?;
+        match arg {
+            Argument::KeyValue(key, value) => {
+                txn.put(Bytes::from(unescape(key)), value.clone().into(), lease)?;
+            }
+            Argument::Positional(word) if let Some(key) = word.strip_prefix('-') => {
+                let (deleted, _) = txn.delete_range(key.as_bytes(), b"", false)?;
+                writeln!(output, "deleted {deleted}")?;
+            }
+            Argument::Positional(word) if let Some(key) = word.strip_prefix('?') => {
+                let range = txn.range(key.as_bytes(), b"", &RangeOptions::default())?;
+                write!(output, "{}", show_all(&range)?)?;
+            }
+            _ => return Err(format!("not a step of a transaction: {arg}").into()),
         }
     }
     Ok(output)
 }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &goldenscript::Command) -> Outcome<String> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Outcome<String> {
         let mut args = command.consume_args();
         let mut output = String::new();
         match command.name.as_str() {
             // txn [lease=N] key=value -key ?key ...: one transaction.
             "txn" => {
-                let is_lease = |arg: &goldenscript::Argument| arg.key.as_deref() == Some("lease");
-                let lease = args.lookup_parse("lease")?.unwrap_or(0);
-                let changes: Vec<_> =
-                    command.args.iter().filter(|arg| !is_lease(arg)).cloned().collect();
+                let lease = args.take_key("lease").map_or(Ok(0), str::parse)?;
+                let changes: Vec<_> = args.by_ref().cloned().collect();
                 let mut txn = self.writer().txn();
                 write!(output, "{}", change(&mut txn, &changes, lease)?)?;
                 let revision = txn.end();
@@ -132,8 +140,8 @@ impl goldenscript::Runner for Runner {
             }
             // delete key [range_end]: deletes a range and prints the deleted pairs.
             "delete" => {
-                let key = unescape(&args.next_pos().ok_or("key not given")?.value);
-                let end = args.next_pos().map(|arg| unescape(&arg.value)).unwrap_or_default();
+                let key = unescape(args.next_pos().ok_or("key not given")?);
+                let end = args.next_pos().map(unescape).unwrap_or_default();
                 let mut txn = self.writer().txn();
                 let (deleted, prev) = txn.delete_range(&key, &end, true)?;
                 let detached = format!("{:?}", txn.detached());
@@ -147,11 +155,11 @@ impl goldenscript::Runner for Runner {
             // get key [range_end] [rev=N] [limit=N] [keys] [count]
             "get" => {
                 let mut options = RangeOptions {
-                    revision: args.lookup_parse("rev")?.unwrap_or(0),
-                    limit: args.lookup_parse("limit")?.unwrap_or(0),
+                    revision: args.take_key("rev").map_or(Ok(0), str::parse)?,
+                    limit: args.take_key("limit").map_or(Ok(0), str::parse)?,
                     ..RangeOptions::default()
                 };
-                let mut rest: Vec<_> = args.rest_pos().iter().map(|arg| &*arg.value).collect();
+                let mut rest: Vec<_> = std::iter::from_fn(|| args.next_pos()).collect();
                 rest.retain(|arg| match *arg {
                     "keys" => std::mem::replace(&mut options.keys_only, true),
                     "count" => std::mem::replace(&mut options.count_only, true),
@@ -195,7 +203,7 @@ impl goldenscript::Runner for Runner {
             name => return Err(format!("unknown command {name}").into()),
         }
         if !matches!(command.name.as_str(), "txn" | "get") {
-            args.reject_rest()?;
+            args.reject_next()?;
         }
         Ok(output)
     }

@@ -34,12 +34,18 @@ struct GroupRunner {
 }
 
 impl goldenscript::Runner for GroupRunner {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
-        let end = args.lookup("end").map(|arg| arg.value.clone());
-        let first = args.next_pos().map(|arg| arg.value.clone());
-        let second = args.next_pos().map(|arg| arg.value.clone());
-        args.reject_rest()?;
+        let end = args.take_key("end").map(str::to_owned);
+        let first = args.next_pos().map(str::to_owned);
+        let second = args.next_pos().map(str::to_owned);
+        args.reject_next()?;
         let first = first.ok_or("an argument is missing")?;
         let mut output = String::new();
         match command.name.as_str() {
@@ -108,12 +114,16 @@ impl HubRunner {
     fn change(&mut self, steps: &[goldenscript::Argument]) -> Result<i64, Box<dyn Error>> {
         let mut txn = self.writer.txn();
         for step in steps {
-            match (&step.key, step.value.strip_prefix('-')) {
-                (Some(key), _) => {
-                    txn.put(bytes(Some(key)), bytes(Some(&step.value)), 0)?;
+            match step {
+                goldenscript::Argument::KeyValue(key, value) => {
+                    txn.put(bytes(Some(key)), bytes(Some(value)), 0)?;
                 }
-                (None, Some(key)) => drop(txn.delete_range(key.as_bytes(), b"", false)?),
-                (None, None) => return Err(format!("neither put nor deletion: {step:?}").into()),
+                goldenscript::Argument::Positional(word)
+                    if let Some(key) = word.strip_prefix('-') =>
+                {
+                    txn.delete_range(key.as_bytes(), b"", false)?;
+                }
+                _ => return Err(format!("neither put nor deletion: {step:?}").into()),
             }
         }
         Ok(txn.end())
@@ -150,19 +160,25 @@ fn tell(delivery: Option<Delivery>) -> String {
 }
 
 impl goldenscript::Runner for HubRunner {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         if command.name == "change" {
             return Ok(format!("revision {}\n", self.change(&command.args)?));
         }
         let mut args = command.consume_args();
-        let id: i64 = args.lookup_parse("id")?.unwrap_or(0);
-        let start_revision: i64 = args.lookup_parse("rev")?.unwrap_or(0);
-        let end = args.lookup("end").map(|arg| arg.value.clone());
+        let id: i64 = args.take_key("id").map_or(Ok(0), str::parse)?;
+        let start_revision: i64 = args.take_key("rev").map_or(Ok(0), str::parse)?;
+        let end = args.take_key("end").map(str::to_owned);
         let mut words = Vec::new();
         while let Some(arg) = args.next_pos() {
-            words.push(arg.value.clone());
+            words.push(arg.to_owned());
         }
-        args.reject_rest()?;
+        args.reject_next()?;
         let first = words.first().map(String::as_str);
         let mut output = String::new();
         match command.name.as_str() {

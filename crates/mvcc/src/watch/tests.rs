@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvd_api::pb::mvccpb::{self, KeyValue, event::EventType};
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::watcher::{End, Keys, Watcher};
 use super::*;

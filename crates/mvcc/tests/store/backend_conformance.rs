@@ -18,7 +18,7 @@ use kvd_mvcc::backend::redb::Redb;
 use kvd_mvcc::backend::{self, Backend, Batch, Page};
 use kvd_mvcc::{EngineKind, Error};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const KINDS: [EngineKind; 3] = [EngineKind::Memory, EngineKind::Redb, EngineKind::Sled];
 const DURABLE: [EngineKind; 2] = [EngineKind::Redb, EngineKind::Sled];

@@ -14,7 +14,7 @@ use kvd_mvcc::{
 };
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 type Outcome = Result<(), Box<dyn StdError>>;
 

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvd_mvcc::{EngineKind, Options, Position, RangeOptions, Store, Table, Writer};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const ROUNDS: usize = 8;
 const KEYS: u64 = 700;

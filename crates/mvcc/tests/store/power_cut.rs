@@ -21,7 +21,7 @@ use kvd_mvcc::Error;
 use kvd_mvcc::backend::redb::Redb;
 use kvd_mvcc::backend::{Backend, Batch, Page};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use redb::BackendError;
 
 const BLOCK: usize = 4096;

@@ -249,7 +249,7 @@ impl Space {
     pub fn lacks(&self, cost: u64, waiting: impl FnOnce() -> u64) -> Option<Room> {
         match self
             .credit
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(cost))
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |credit| credit.checked_sub(cost))
         {
             Ok(_) => None,
             Err(_) => self.measure(waiting() + cost),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Size of the blocks in which an un-synced write is kept or lost.
 const BLOCK_BYTES: u64 = 4096;
@@ -197,8 +197,8 @@ impl CachedFile {
         for block in std::mem::take(&mut self.lost_blocks) {
             let start = (block * BLOCK_BYTES) as usize;
             let end = self.content.len().min(start + BLOCK_BYTES as usize);
-            for position in start.min(end)..end {
-                self.content[position] = durable_content.get(position).copied().unwrap_or(0);
+            for (position, byte) in (start..).zip(&mut self.content[start.min(end)..end]) {
+                *byte = durable_content.get(position).copied().unwrap_or(0);
             }
         }
     }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kvd_wal::disk::{Fault, FaultPoint, SimDisk};
 use kvd_wal::{Entry, LogId, Options, Result, Vote, Wal};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const SEEDS: u64 = 400;
 const LIVES: usize = 4;

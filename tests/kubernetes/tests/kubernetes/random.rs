@@ -3,7 +3,7 @@
 use anyhow::Result;
 use kvd_base::seed::env_number;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::release::{DEADLINE, Release};
 use crate::steps;

@@ -21,7 +21,7 @@ use kvd_client::{
 };
 use kvd_tests::process::Process;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 

@@ -9,7 +9,7 @@ use kvd_client::{Client, DeleteOptions, GetOptions, PutOptions};
 use kvd_tests::cluster::Cluster;
 use kvd_tests::{printed, test_on_kvd_and_etcd};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{APPLY, Shell, undo_in};
 

@@ -18,7 +18,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::programs::etcd;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::time::timeout;
 
 use super::clients::watch;

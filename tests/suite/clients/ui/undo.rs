@@ -8,7 +8,7 @@ use kvd_tests::browser::Browser;
 use kvd_tests::cluster::Cluster;
 use kvd_tests::printed;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::users::sign_in;
 use super::{look, lose_answer, no_complaints, open_after, shows, turn};

@@ -16,7 +16,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tonic::{Code, Status};
 
 use super::{names, open, restore, wait_fresh};
@@ -210,7 +210,7 @@ async fn any_moment_comes_back_although_members_are_killed() -> Result<()> {
     }
     let newest = compare(&last, &url, &[], &cluster).context("the newest state")?;
     ensure!(newest, "the newest state has leases of another moment");
-    let chosen: Vec<Moment> = moments.choose_multiple(&mut random, 20).cloned().collect();
+    let chosen: Vec<Moment> = moments.sample(&mut random, 20).cloned().collect();
     let mut exact = 0;
     for moment in &chosen {
         let moment = last_at(&moments, moment.revision)?;

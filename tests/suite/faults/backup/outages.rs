@@ -10,7 +10,7 @@ use kvd_tests::cluster::Cluster;
 use kvd_tests::member::Member;
 use kvd_tests::tmpfs::Tmpfs;
 use kvd_tests::wait::{self, DEADLINE};
-use rand::RngCore;
+use rand::Rng;
 
 use super::bucket::{Behavior, Bucket};
 use super::destinations::wait_failure;

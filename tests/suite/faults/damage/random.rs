@@ -14,7 +14,7 @@ use kvd_tests::panics;
 use kvd_tests::wait::{self, DEADLINE};
 use kvd_tests::{damage, requests};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{decode, filled, read_all};
 

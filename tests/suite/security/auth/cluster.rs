@@ -137,8 +137,8 @@ async fn users_survive_restarts_and_arrive_with_snapshots() -> Result<()> {
     assert_eq!(alice.get("k").await?, 1);
     assert_eq!(refusal(alice.put("k", "").await), "etcdserver: permission denied");
 
-    for index in 0..3 {
-        cluster.members[index].kill()?;
+    for member in &mut cluster.members {
+        member.kill()?;
     }
     cluster.start_all().await?;
     let member = &cluster.members[behind];

@@ -64,12 +64,17 @@ fn parse(text: &str) -> Result<Revision, Box<dyn Error>> {
 }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &goldenscript::Command) -> Result<String, Box<dyn Error>> {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &goldenscript::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
-        let lease = args.lookup_parse("lease")?.unwrap_or(0);
-        let revision =
-            args.next_pos().map(|arg| parse(&arg.value)).transpose()?.unwrap_or_default();
-        args.reject_rest()?;
+        let lease = args.take_key("lease").map_or(Ok(0), str::parse)?;
+        let revision = args.next_pos().map(parse).transpose()?.unwrap_or_default();
+        args.reject_next()?;
         let mut output = String::new();
         let previous = |(key_state, lease)| format!("{} lease={lease}", show(key_state));
         match command.name.as_str() {

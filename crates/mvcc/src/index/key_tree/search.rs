@@ -77,7 +77,7 @@ pub(super) fn search(entries: &[(Key, KeyIndex)], key: &[u8]) -> Result<usize, u
 mod tests {
     use kvd_base::seed::seed;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::super::Node;
     use super::*;

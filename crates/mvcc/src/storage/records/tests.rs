@@ -7,7 +7,7 @@ use kvd_base::seed::seed;
 use parking_lot::Mutex;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::backend::Batch;

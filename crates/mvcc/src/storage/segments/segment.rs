@@ -506,12 +506,13 @@ impl Segment {
         if crc32c::crc32c(&encoded) != self.footer.slots_crc {
             return Err(self.file.damaged("the record offsets in the file's index are damaged"));
         }
-        let slots = encoded.chunks_exact(SLOT).map(|mut fields| Slot {
-            main: fields.get_u32(),
-            sub: fields.get_u32(),
-            offset: fields.get_u32(),
-            crc: fields.get_u32(),
-        });
+        let slots =
+            encoded.as_chunks::<SLOT>().0.iter().map(|fields| &fields[..]).map(|mut fields| Slot {
+                main: fields.get_u32(),
+                sub: fields.get_u32(),
+                offset: fields.get_u32(),
+                crc: fields.get_u32(),
+            });
         Ok(slots.collect())
     }
 

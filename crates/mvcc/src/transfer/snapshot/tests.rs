@@ -6,7 +6,7 @@ use std::thread;
 
 use kvd_base::seed::seed;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::backend::schema::Table;

@@ -9,7 +9,7 @@ use kvd_base::ids::MemberId;
 use kvd_mvcc::Table;
 use kvd_raft::{Member, Payload};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::harness::{Harness, commands};
 use super::requests;

@@ -15,7 +15,7 @@ use kvd_api::pb::kvdcommandpb::{LeaseCheckpoint, LeaseExpire, LeaseRecord, Lease
 use kvd_mvcc::Table;
 use prost::Message;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::harness::Harness;
 use super::requests;

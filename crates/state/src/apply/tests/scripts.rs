@@ -3,7 +3,7 @@
 use std::error::Error;
 use std::fmt::Write as _;
 
-use goldenscript::{Argument, Command};
+use goldenscript::{Command, Context};
 use kvd_api::pb::etcdserverpb::alarm_request::AlarmAction;
 use kvd_api::pb::etcdserverpb::range_request::{SortOrder, SortTarget};
 use kvd_api::pb::etcdserverpb::response_op::Response;
@@ -43,15 +43,17 @@ macro_rules! scripts {
 scripts! { put delete range range_sort txn txn_compare txn_check compact alarm cluster }
 
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &Command) -> Outcome {
+    type Command = Command;
+
+    fn run(&mut self, command: &Command, context: &Context) -> Outcome {
         match command.name.as_str() {
-            "put" => self.put(command),
+            "put" => self.put(command, context),
             "delete" => {
                 let mut request = requests::delete(first(command)?);
-                request.prev_kv = command.tags.contains("prev");
+                request.prev_kv = context.tags.contains("prev");
                 self.apply(Request::DeleteRange(request))
             }
-            "get" => self.get(command),
+            "get" => self.get(command, context),
             "txn" => {
                 let request = requests::txn(first(command)?)?;
                 if is_read_only(&request) {
@@ -128,18 +130,13 @@ impl Runner {
         Ok(out)
     }
 
-    fn put(&mut self, command: &Command) -> Outcome {
+    fn put(&mut self, command: &Command, context: &Context) -> Outcome {
         let mut args = command.consume_args();
-        let lease = args.lookup_parse("lease")?.unwrap_or(0);
-        let pair = args.rest();
-        let [Argument { key, value, .. }] = pair.as_slice() else {
-            return Err("one pair".into());
-        };
-        let (key, value) = match key {
-            Some(key) => (key.as_str(), value.as_str()),
-            None => (value.as_str(), ""),
-        };
-        let has = |flag: &str| command.tags.contains(flag);
+        let lease = args.take_key("lease").map_or(Ok(0), str::parse)?;
+        let (key, value) =
+            args.next_key().or_else(|| Some((args.next_pos()?, ""))).ok_or("no pair")?;
+        args.reject_next()?;
+        let has = |flag: &str| context.tags.contains(flag);
         self.apply(Request::Put(PutRequest {
             lease,
             prev_kv: has("prev"),
@@ -149,10 +146,10 @@ impl Runner {
         }))
     }
 
-    fn get(&mut self, command: &Command) -> Outcome {
+    fn get(&mut self, command: &Command, context: &Context) -> Outcome {
         let mut args = command.consume_args();
-        let keys = args.next_pos().ok_or("no key")?.value.clone();
-        let mut number = |name: &str| args.lookup_parse(name).map(|number| number.unwrap_or(0));
+        let keys = args.next_pos().ok_or("no key")?.to_owned();
+        let mut number = |name: &str| args.take_key(name).map_or(Ok(0), str::parse);
         let request = RangeRequest {
             revision: number("rev")?,
             limit: number("limit")?,
@@ -160,19 +157,19 @@ impl Runner {
             max_mod_revision: number("max_mod")?,
             min_create_revision: number("min_create")?,
             max_create_revision: number("max_create")?,
-            keys_only: command.tags.contains("keys_only"),
-            count_only: command.tags.contains("count_only"),
-            sort_order: match args.lookup("order") {
+            keys_only: context.tags.contains("keys_only"),
+            count_only: context.tags.contains("count_only"),
+            sort_order: match args.take_key("order") {
                 None => 0,
-                Some(order) => SortOrder::from_str_name(&order.value).ok_or("order")? as i32,
+                Some(order) => SortOrder::from_str_name(order).ok_or("order")? as i32,
             },
-            sort_target: match args.lookup("target") {
+            sort_target: match args.take_key("target") {
                 None => 0,
-                Some(target) => SortTarget::from_str_name(&target.value).ok_or("target")? as i32,
+                Some(target) => SortTarget::from_str_name(target).ok_or("target")? as i32,
             },
             ..requests::get(&keys)
         };
-        args.reject_rest()?;
+        args.reject_next()?;
         let mut out = String::new();
         print_range(&mut out, &apply::range(&self.harness.store, &request)?, 0)?;
         Ok(out)
@@ -180,12 +177,12 @@ impl Runner {
 
     fn alarm(&mut self, command: &Command) -> Outcome {
         let mut args = command.consume_args();
-        let action = args.next_pos().ok_or("no action")?.value.to_uppercase();
+        let action = args.next_pos().ok_or("no action")?.to_uppercase();
         let action = AlarmAction::from_str_name(&action).ok_or("unknown action")? as i32;
-        let member_id = args.lookup_parse("member")?.unwrap_or(0);
+        let member_id = args.take_key("member").map_or(Ok(0), str::parse)?;
         let alarm = match args.next_pos() {
             None => AlarmType::None,
-            Some(kind) => AlarmType::from_str_name(&kind.value).ok_or("unknown kind")?,
+            Some(kind) => AlarmType::from_str_name(kind).ok_or("unknown kind")?,
         };
         let alarm = alarm as i32;
         self.apply(Request::Alarm(AlarmRequest { action, member_id, alarm }.into()))
@@ -194,14 +191,14 @@ impl Runner {
     /// `members ID=NAME... learner=ID` sets the members as Raft does.
     fn members(&mut self, command: &Command) -> Outcome {
         let mut args = command.consume_args();
-        let learner: u64 = args.lookup_parse("learner")?.unwrap_or(0);
+        let learner: u64 = args.take_key("learner").map_or(Ok(0), str::parse)?;
         let mut wanted = Vec::new();
-        for pair in args.rest_key() {
-            let id = pair.key.as_deref().unwrap_or("").parse()?;
+        while let Some((id, name)) = args.next_key() {
+            let id = id.parse()?;
             let peer_urls = vec![format!("http://{id}:2380")];
             wanted.push(Member {
                 id: MemberId(id),
-                name: pair.value.clone(),
+                name: name.to_owned(),
                 peer_urls,
                 voter: id != learner,
             });
@@ -214,11 +211,11 @@ impl Runner {
 
     fn publish(&mut self, command: &Command) -> Outcome {
         let mut args = command.consume_args();
-        let member = args.next_key().ok_or("no member")?;
+        let (id, name) = args.next_key().ok_or("no member")?;
         self.apply(Request::PublishMember(PublishMember {
-            member_id: member.key.as_deref().unwrap_or("").parse()?,
-            name: member.value.clone(),
-            client_urls: args.rest_pos().iter().map(|url| url.value.clone()).collect(),
+            member_id: id.parse()?,
+            name: name.to_owned(),
+            client_urls: std::iter::from_fn(|| args.next_pos()).map(str::to_owned).collect(),
         }))
     }
 
@@ -240,7 +237,7 @@ impl Runner {
 }
 
 fn first(command: &Command) -> Result<&str, Box<dyn Error>> {
-    Ok(command.args.first().map(|arg| arg.value.as_str()).ok_or("no argument")?)
+    Ok(command.consume_args().next_pos().ok_or("no argument")?)
 }
 
 fn print_txn(

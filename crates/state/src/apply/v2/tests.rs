@@ -43,24 +43,35 @@ macro_rules! scripts {
 
 scripts! { set create update compare delete ttl tree v3 }
 
+fn word(command: &Command, position: usize) -> Result<&str, &'static str> {
+    let mut args = command.consume_args();
+    std::iter::from_fn(|| args.next_pos()).nth(position).ok_or("an argument is missing")
+}
+
 impl goldenscript::Runner for Runner {
-    fn run(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
+    type Command = Command;
+
+    fn run(
+        &mut self,
+        command: &Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn Error>> {
         let method = match command.name.as_str() {
             "PUT" => Method::Put,
             "POST" => Method::Post,
             "DELETE" => Method::Delete,
             "GET" => return self.get(command),
             "now" => {
-                self.now = command.args[0].value.parse()?;
+                self.now = word(command, 0)?.parse()?;
                 return Ok(String::new());
             }
             "expire" => {
-                let id = command.args[0].value.parse()?;
+                let id = word(command, 0)?.parse()?;
                 self.harness.request(Request::LeaseExpire(LeaseExpire { id, term: 1 }))?;
                 return Ok(String::new());
             }
             "revoke" => {
-                let id = command.args[0].value.parse()?;
+                let id = word(command, 0)?.parse()?;
                 self.harness.request(Request::LeaseRevoke(LeaseRevokeRequest { id }))?;
                 return Ok(String::new());
             }
@@ -70,26 +81,26 @@ impl goldenscript::Runner for Runner {
             other => return Err(format!("unknown command {other}").into()),
         };
         let mut args = command.consume_args();
-        let path = args.next_pos().ok_or("no path")?.value.clone();
+        let path = args.next_pos().ok_or("no path")?.to_owned();
         let text = |args: &mut goldenscript::ArgumentConsumer<'_>, name: &str| {
-            let value = args.lookup(name);
-            value.map_or_else(Bytes::new, |value| value.value.clone().into())
+            let value = args.take_key(name);
+            value.map_or_else(Bytes::new, |value| value.to_owned().into())
         };
         let request = V2Request {
             method: method as i32,
             path: path.into(),
             value: text(&mut args, "value"),
             prev_value: text(&mut args, "prevValue"),
-            prev_index: args.lookup_parse("prevIndex")?.unwrap_or(0),
-            prev_exist: args.lookup_parse("prevExist")?,
-            dir: args.lookup_parse("dir")?.unwrap_or(false),
-            recursive: args.lookup_parse("recursive")?.unwrap_or(false),
-            refresh: args.lookup_parse("refresh")?.unwrap_or(false),
-            ttl: args.lookup_parse("ttl")?,
-            lease: args.lookup_parse("lease")?.unwrap_or(0),
+            prev_index: args.take_key("prevIndex").map_or(Ok(0), str::parse)?,
+            prev_exist: args.take_key("prevExist").map(str::parse).transpose()?,
+            dir: args.take_key("dir").map_or(Ok(false), str::parse)?,
+            recursive: args.take_key("recursive").map_or(Ok(false), str::parse)?,
+            refresh: args.take_key("refresh").map_or(Ok(false), str::parse)?,
+            ttl: args.take_key("ttl").map(str::parse).transpose()?,
+            lease: args.take_key("lease").map_or(Ok(0), str::parse)?,
             now: self.now * SECOND,
         };
-        args.reject_rest()?;
+        args.reject_next()?;
         match self.harness.request(Request::V2(request))? {
             Applied::V2(reply) => Ok(show(&reply)),
             other => Err(format!("{other:?}").into()),
@@ -100,9 +111,9 @@ impl goldenscript::Runner for Runner {
 impl Runner {
     fn get(&self, command: &Command) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
-        let path = args.next_pos().ok_or("no path")?.value.clone();
-        let recursive = args.lookup_parse("recursive")?.unwrap_or(false);
-        args.reject_rest()?;
+        let path = args.next_pos().ok_or("no path")?.to_owned();
+        let recursive = args.take_key("recursive").map_or(Ok(false), str::parse)?;
+        args.reject_next()?;
         let path = clean(path.as_bytes());
         let store = &self.harness.store;
         let outcome = match get(store, &path, recursive, self.now * SECOND) {
@@ -146,7 +157,7 @@ impl Runner {
     /// `v3 all`, `v3 put KEY`, `v3 delete-all`.
     fn v3(&mut self, command: &Command) -> Result<String, Box<dyn Error>> {
         let mut out = String::new();
-        match command.args[0].value.as_str() {
+        match word(command, 0)? {
             "all" => {
                 let key = Bytes::from_static(b"\0");
                 let mut range_end = key.clone();
@@ -159,7 +170,7 @@ impl Runner {
                 writeln!(out, "count={}", response.count)?;
             }
             "put" => {
-                let key = command.args[1].value.clone().into();
+                let key = word(command, 1)?.to_owned().into();
                 self.harness.request(Request::Put(PutRequest { key, ..PutRequest::default() }))?;
             }
             "delete-all" => {

@@ -25,7 +25,7 @@ pub(super) async fn propose(
     if difference.changes.is_empty()
         && request.is_whole_store()
         && from < difference.to
-        && let Some(period) = Revisions::new(vec![from + 1..=difference.to])
+        && let Some(period) = Revisions::new(std::iter::once(from + 1..=difference.to).collect())
     {
         v2_writes::refuse(request, &period, &[]).await?;
     }

@@ -4,7 +4,7 @@
 //! [`WhenLate::Proceed`], the window is plainly first come, first served, which is the baseline.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
