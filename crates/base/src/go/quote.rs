@@ -4,6 +4,8 @@
 
 use std::fmt::Write as _;
 
+use unicode_properties::{GeneralCategoryGroup, UnicodeGeneralCategory};
+
 /// Quotes as `%q` does: printable characters stay, others are escaped, and invalid UTF-8 becomes
 /// `\x..`.
 pub fn quote(bytes: &[u8]) -> String {
@@ -34,7 +36,7 @@ fn push_escaped(quoted: &mut String, character: char) {
         '\u{0b}' => quoted.push_str("\\v"),
         ' '..='~' => quoted.push(character),
         '\0'..='\x7f' => push_hex_escape(quoted, character as u8),
-        _ if character.is_alphanumeric() || is_printable(character) => quoted.push(character),
+        _ if is_printable(character) => quoted.push(character),
         _ => match u32::from(character) {
             code @ ..0x1_0000 => push(quoted, format_args!("\\u{code:04x}")),
             code => push(quoted, format_args!("\\U{code:08x}")),
@@ -54,13 +56,12 @@ fn push(quoted: &mut String, text: std::fmt::Arguments<'_>) {
     let _ = quoted.write_fmt(text);
 }
 
-/// Go's `IsPrint` outside of ASCII: letters, marks, numbers, punctuation and symbols. Rust escapes
-/// by the same Unicode categories, but escapes a mark at the start of a text. The letter in front
-/// prevents that.
+/// Go's `IsPrint` outside of ASCII: letters, marks, numbers, punctuation and symbols.
 fn is_printable(character: char) -> bool {
-    let mut pair = [b'a'; 5];
-    let length = 1 + character.encode_utf8(&mut pair[1..]).len();
-    str::from_utf8(&pair[..length]).is_ok_and(|pair| pair.escape_debug().eq(pair.chars()))
+    !matches!(
+        character.general_category_group(),
+        GeneralCategoryGroup::Separator | GeneralCategoryGroup::Other
+    )
 }
 
 /// Reads the quoted string at the start of `text`, in double quotes or backquotes. Returns it with
@@ -150,6 +151,7 @@ mod tests {
             (b"\x00\x07\x08\x0c\n\r\t\x0b\x1f\x7f", r#""\x00\a\b\f\n\r\t\v\x1f\x7f""#),
             (b"\xff\xc3", r#""\xff\xc3""#),
             ("é 日本 e\u{301}".as_bytes(), "\"é 日本 e\u{301}\""),
+            ("हिन्दी ❤\u{fe0f}".as_bytes(), "\"हिन्दी ❤\u{fe0f}\""),
             ("\u{a0}\u{200b}\u{feff}\u{10ffff}".as_bytes(), r#""\u00a0\u200b\ufeff\U0010ffff""#),
         ] {
             assert_eq!(quote(bytes), quoted);
