@@ -102,11 +102,9 @@ func main() {
 	var running sync.WaitGroup
 	registered := make(chan struct{})
 	for number := range applications {
-		running.Add(1)
-		go func() {
-			defer running.Done()
+		running.Go(func() {
 			run(number, registered)
-		}()
+		})
 		<-registered
 	}
 	fmt.Println("registered")
