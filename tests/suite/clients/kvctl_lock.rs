@@ -279,7 +279,8 @@ async fn the_processes_of_a_killed_holder_end_before_its_lease() -> Result<()> {
 async fn the_watchdog_of_a_nested_lock_survives_a_hangup() -> Result<()> {
     let cluster = Cluster::start(1, &[]).await?;
     // The innermost script's grandparent is the outer kvctl, which passes the signal to all processes.
-    let line = r#"kvctl lock outer -- kvctl lock inner -- sh -c 'trap "exit 0" HUP; sleep 1
+    let line = r#"env --default-signal=HUP kvctl lock outer -- kvctl lock inner -- sh -c '
+        trap "exit 0" HUP; sleep 1
         read -r _ _ _ outer _ </proc/$PPID/stat; kill -HUP $outer; while :; do sleep 0.1; done' 2>&1; echo $?"#;
     let output = printed::at(&cluster.members[0], line)?;
     ensure!(output.ends_with("0\n") && !output.contains("watchdog"), "{output}");
