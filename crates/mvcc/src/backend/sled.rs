@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvd_base::disk_calls::timed;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{FairMutex, RwLock};
 
 use super::guarded::{panic_text, panicked};
 use super::{BLOCK, Backend, Batch, Page, is_damage, read_error};
@@ -73,8 +73,8 @@ pub struct Sled {
 }
 
 struct Handles {
-    writer: Mutex<Db>,
-    readers: Vec<Mutex<Db>>,
+    writer: FairMutex<Db>,
+    readers: Vec<FairMutex<Db>>,
     /// Index of the handle where the next reader begins to look for a free one.
     next: AtomicUsize,
 }
@@ -150,8 +150,8 @@ impl Sled {
                 thread::sleep(UNLOCK_POLL);
             }
         })?;
-        let readers = (0..READERS).map(|_| Mutex::new(db.clone())).collect();
-        Ok(Handles { writer: Mutex::new(db), readers, next: AtomicUsize::new(0) })
+        let readers = (0..READERS).map(|_| FairMutex::new(db.clone())).collect();
+        Ok(Handles { writer: FairMutex::new(db), readers, next: AtomicUsize::new(0) })
     }
 
     /// Calls sled and converts its error or panic.

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 
 use bytes::Bytes;
 use foldhash::quality::FixedState;
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Condvar, FairMutex, FairMutexGuard, Mutex, RwLock};
 use quick_cache::Weighter;
 use quick_cache::sync::DefaultLifecycle;
 
@@ -42,7 +42,8 @@ pub(crate) struct WriteBack {
     pub(crate) cache: Cache,
     pub(crate) replaced: Mutex<Replaced>,
     /// The store's open files. Locked while a thread writes to them. Installing a snapshot replaces them.
-    pub(crate) generation: Mutex<Generation>,
+    /// The lock is fair, or a flush with a backlog would never let a rewrite or a scrub have it.
+    pub(crate) generation: FairMutex<Generation>,
     /// Requests to the flush thread, and its progress. To avoid deadlock, never lock it while `tail` is
     /// locked.
     pub(crate) control: Mutex<Control>,
@@ -183,7 +184,7 @@ impl WriteBack {
             tail: RwLock::new(Tail::after(&generation.committed.clone().unwrap_or_default())),
             cache: new_cache(&options),
             replaced: Mutex::default(),
-            generation: Mutex::new(generation),
+            generation: FairMutex::new(generation),
             control: Mutex::new(Control::default()),
             wake: Condvar::new(),
             progress: Condvar::new(),
@@ -212,7 +213,7 @@ impl WriteBack {
     }
 
     /// Locks the store's files for writing. Fails with [`Error::Failed`] if the store has failed.
-    pub(crate) fn lock_generation(&self) -> Result<MutexGuard<'_, Generation>> {
+    pub(crate) fn lock_generation(&self) -> Result<FairMutexGuard<'_, Generation>> {
         let generation = self.generation.lock();
         match self.control.lock().failure.clone() {
             Some(message) => Err(Error::Failed { message }),
