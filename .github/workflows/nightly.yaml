@@ -135,6 +135,9 @@ jobs:
           # .ci/dist upgrades from the packages of earlier releases.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring debootstrap rpm
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/release build-programs package
@@ -166,6 +169,9 @@ jobs:
         with:
           persist-credentials: false
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: cargo build --locked --profile quick -p kvd -p kvctl -p kvutl
       - run: tests/foreign/guides --tutorial target/quick
 

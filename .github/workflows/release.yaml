@@ -43,6 +43,9 @@ jobs:
           # .ci/dist upgrades from the packages of earlier releases.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring debootstrap rpm
       - run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
       - run: .ci/release build-programs package

@@ -76,7 +76,8 @@ def certify(member, authority="ca", issued="now", days=365):
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     if not os.path.exists(f"{authority}.crt"):
         sh(
-            f"faketime '2 years ago' openssl req -x509 -days 3650 {key} -keyout {authority}.key -out {authority}.crt -subj /CN={authority} 2>/dev/null"
+            f"faketime '2 years ago' openssl req -x509 -days 3650 {key} -keyout {authority}.key -out {authority}.crt -subj /CN={authority} "
+            "-addext keyUsage=critical,keyCertSign 2>/dev/null"
         )
     write("extensions", f"subjectAltName=IP:{member.ip},IP:127.0.0.1\nextendedKeyUsage=serverAuth,clientAuth\n")
     sh(

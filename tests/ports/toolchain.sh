@@ -5,7 +5,7 @@
 # directory, so that they compile macros and build scripts only once.
 tools=$(realpath -m "${CARGO_TARGET_DIR:-target}/ci-tools")
 rust_version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-toolchain=$tools-cross
+toolchain=$tools-cross-$rust_version
 if [ ! -x "$toolchain/bin/rustc" ]; then
   micromamba create -y -q -p "$toolchain" -c conda-forge \
     {rust,rust-std-aarch64-unknown-linux-gnu,rust-std-aarch64-apple-darwin}"=$rust_version"
