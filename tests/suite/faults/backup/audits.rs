@@ -235,9 +235,17 @@ async fn audit_long_history(behavior: Behavior) -> Result<()> {
     Kvctl::of(member).succeed(&["backup", "now"])?;
     ensure!(member.metric("kvd_backup_restorable")? == 1.0);
     // Without a new delta, the member cannot tell whether a token merely replays the last listing.
-    let listing_count = bucket.listing_count(&old_delta_name(history, OLD / 2));
-    Kvctl::of(member).succeed(&["backup", "now"])?;
-    let has_listed_all = bucket.listing_count(&old_delta_name(history, OLD / 2)) > listing_count;
+    let newest_delta = || bucket.names().into_iter().filter(|name| name.contains("/part/")).max();
+    let has_listed_all = wait::until("two audits without a new delta", DEADLINE, || async {
+        let newest = newest_delta();
+        bucket.expire_tokens();
+        Kvctl::of(member).succeed(&["backup", "now"])?;
+        let listing_count = bucket.listing_count(&old_delta_name(history, OLD / 2));
+        Kvctl::of(member).succeed(&["backup", "now"])?;
+        ensure!(newest_delta() == newest);
+        Ok(bucket.listing_count(&old_delta_name(history, OLD / 2)) > listing_count)
+    })
+    .await?;
     ensure!(has_listed_all == (behavior == Behavior::IgnoresStart));
     bucket.set(Behavior::RefusesAbove(50_000));
     let lost = member.put("a", "2").await?;
