@@ -30,6 +30,8 @@ SURGE = "--members 3 --workloads surge --rounds 1 --seconds 9"
 GO_KVD = "go -C benches/fleet run . -server {programs}/kvd"
 GO_ETCD = "go -C benches/fleet run . -server {etcd}"
 MIRROR = "benches/mirror.py {programs} {etcd}"
+# The code was tuned with the sweep's default sizes and seed, so the figures use others.
+SWEEP = "go -C benches/sweep run . -n 80000 -value 300 -seed 7"
 CROWDS = "crowd:p2 crowd:e2 crowd:gp3 crowd-250:e2 crowd-250:gp3"
 
 
@@ -52,6 +54,7 @@ PARTS = {
     "go-3000": [f"{GO_KVD} -clients 3000 -pause 10s"],
     "go-per-core": [f"{GO_ETCD} -search -per-core 5000 -login none",
                     *(f"{GO_KVD} -search -per-core 14000 -login {login}" for login in ("none", "certificate", "password"))],
+    "sweep": [f"{SWEEP} -server {server}" for server in ("{etcd}", "{programs}/kvd")],
     "volumes": [f"benches/volumes/run.py {{etcd}} {CROWDS}", f"benches/volumes/run.py {{programs}}/kvd {CROWDS} large:gp3"],
     # The parts that write gigabytes come last, because the disk stays slow for a while.
     "mirror": [f"{MIRROR} {options}" for options in ("--members 3", "--members 3 --slow-syncs", "--mib 1024")],

@@ -27,6 +27,13 @@ RECOMMENDED_CLIENTS_PER_CORE = 5000
 SAFETY_FACTOR = 2
 # A surge whose generator was later than this did not offer its rate.
 GENERATOR_LAG_MS_MAX = 1000
+# The share of etcd's CPU time that an operation should take at most.
+CPU_SHARE_GOAL = 0.5
+SWEEP_GROUPS = {
+    "range": "Ranges", "txn": "Transactions", "widetxn": "Long transactions", "history": "Long histories",
+    "large": "Large values", "watch": "Watches", "lease": "Leases", "lock": "Locks", "auth": "Authentication",
+    "upkeep": "Maintenance", "connections": "Connections", "http": "JSON", "tool": "Tools", "three": "Three members",
+}
 
 Run = dict[str, Any]
 # The part that a row comes from, and then its cells.
@@ -151,6 +158,18 @@ def one_client() -> str:
     return table("Requests | Per second | p99, ms | CPU µs each", rows)
 
 
+def sweep() -> str:
+    kvd, etcd = ({run["operation"]: run["member_us"] + run["tool_us"] for run in select("sweep", "runs", server=server)}
+                 for server in SERVERS)
+    rows = []
+    for group, title in SWEEP_GROUPS.items():
+        shares = {name.partition("/")[2]: kvd[name] / etcd[name]
+                  for name in kvd if name in etcd and name.startswith(f"{group}/")}
+        misses = [f"{name} ({number(share)})" for name, share in shares.items() if round(share, 2) > CPU_SHARE_GOAL]
+        rows.append(["sweep", title, str(len(shares)), middle(list(shares.values())), "; ".join(misses) or "none"])
+    return table(f"Group | Operations | Median | Operations above {CPU_SHARE_GOAL}", rows)
+
+
 def distance(part: str) -> str:
     runs = select(part, "distances")
     names = dict.fromkeys(name for run in runs for name, _ in run["figures"])
@@ -266,7 +285,8 @@ def mirror() -> str:
 
 BLOCKS: dict[str, Callable[[], str]] = {
     "summary": summary, "machines": machines, "peak": peak, "leader-thread": leader_thread,
-    "one-client": one_client, "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
+    "one-client": one_client, "sweep": sweep,
+    "zones": lambda: distance("zones"), "regions": lambda: distance("regions"), "nodes": nodes,
     "scale": scale, "volumes": volumes, "go-per-core": go_per_core, "go-fleet": go_fleet,
     "surge": surge, "failover": failover, "mirror": mirror,
 }
