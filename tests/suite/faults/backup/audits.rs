@@ -236,16 +236,18 @@ async fn audit_long_history(behavior: Behavior) -> Result<()> {
     ensure!(member.metric("kvd_backup_restorable")? == 1.0);
     // Without a new delta, the member cannot tell whether a token merely replays the last listing.
     let newest_delta = || bucket.names().into_iter().filter(|name| name.contains("/part/")).max();
-    let has_listed_all = wait::until("two audits without a new delta", DEADLINE, || async {
+    let started = std::time::Instant::now();
+    let has_listed_all = loop {
         let newest = newest_delta();
         bucket.expire_tokens();
         Kvctl::of(member).succeed(&["backup", "now"])?;
         let listing_count = bucket.listing_count(&old_delta_name(history, OLD / 2));
         Kvctl::of(member).succeed(&["backup", "now"])?;
-        ensure!(newest_delta() == newest);
-        Ok(bucket.listing_count(&old_delta_name(history, OLD / 2)) > listing_count)
-    })
-    .await?;
+        if newest_delta() == newest {
+            break bucket.listing_count(&old_delta_name(history, OLD / 2)) > listing_count;
+        }
+        ensure!(started.elapsed() < DEADLINE, "new deltas keep arriving");
+    };
     ensure!(has_listed_all == (behavior == Behavior::IgnoresStart));
     bucket.set(Behavior::RefusesAbove(50_000));
     let lost = member.put("a", "2").await?;
