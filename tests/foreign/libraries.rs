@@ -74,7 +74,7 @@ async fn jetcd_keeps_a_watch_while_it_cancels_others() -> Result<()> {
     passes("java", "mvn", &run).await
 }
 
-/// gRPC's C core, at least up to this version, resets streams that it has not opened.
+/// gRPC's C core has been seen to reset streams that it has not opened, in version 1.62.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs programs beside Rust: make foreign"]
 async fn grpcio_keeps_a_watch_while_it_cancels_calls() -> Result<()> {

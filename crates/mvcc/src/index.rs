@@ -400,11 +400,13 @@ impl Index {
     ) -> Vec<Previous> {
         let mut state = self.state.write();
         debug_assert!(revision.main > state.current, "a change must be above the current revision");
-        let previous = Vec::from_iter(keys.map(|key| {
-            let previous = state.delete(key, revision);
-            revision.sub += i64::from(previous.is_some());
-            previous
-        }));
+        let previous = keys
+            .map(|key| {
+                let previous = state.delete(key, revision);
+                revision.sub += i64::from(previous.is_some());
+                previous
+            })
+            .collect();
         RwLockWriteGuard::unlock_fair(state);
         previous
     }

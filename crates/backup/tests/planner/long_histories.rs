@@ -203,7 +203,7 @@ impl LongHistory {
             name: HISTORY.to_owned(),
             planner: Planner::new(catalog, Some(end.id)),
         });
-        let mut points = Vec::from_iter(self.deltas.sample(&mut self.random, 3).copied());
+        let mut points: Vec<_> = self.deltas.sample(&mut self.random, 3).copied().collect();
         points.extend(self.faults.sample(&mut self.random, 3));
         for point in points {
             let seconds = point.seconds + self.random.random_range(-20..20);
