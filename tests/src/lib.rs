@@ -40,6 +40,7 @@ pub mod http;
 pub mod json_stream;
 pub mod kvctl;
 pub mod linearizable;
+mod log_thread;
 pub mod member;
 pub mod mirror;
 pub mod panics;

@@ -21,6 +21,7 @@ use crate::cpus;
 use crate::freshness;
 use crate::http;
 use crate::kvctl::Kvctl;
+use crate::log_thread;
 use crate::panics::CheckedLogs;
 use crate::ports::Port;
 use crate::requests;
@@ -291,8 +292,15 @@ impl Member {
         self.folder.join(format!("log.{}", self.starts))
     }
 
-    /// Returns the log of the latest process.
+    /// Returns the log of the latest process, including the lines that it had only queued before this call.
     pub fn log(&self) -> String {
+        if let Some(pid) = self.pid() {
+            log_thread::wait_until_idle(pid);
+        }
+        self.written_log()
+    }
+
+    fn written_log(&self) -> String {
         fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
@@ -305,7 +313,7 @@ impl Member {
     /// As [`Member::wait_log`], and returns the first line that contains `text`.
     pub async fn wait_log_line(&self, text: &str, deadline: Duration) -> Result<String> {
         wait::closely_until(&format!("{text:?} in the log of {}", self.name), deadline, || async {
-            let log = self.log();
+            let log = self.written_log();
             let line = log.lines().find(|line| line.contains(text));
             line.map(str::to_owned).context(log)
         })
@@ -318,7 +326,7 @@ impl Member {
     pub async fn wait_ready(&mut self, deadline: Duration) -> Result<()> {
         let end = Instant::now() + deadline;
         loop {
-            let log = self.log();
+            let log = self.written_log();
             if log.contains(READY) {
                 return Ok(());
             }
