@@ -9,10 +9,9 @@ use kvd_base::amounts::counted;
 use kvd_client::{Client, Event, EventType, GetOptions, KeyValue, Span};
 use kvd_viewer::Viewer;
 use serde_json::json;
-use similar::TextDiff;
 
 use super::from_backup::{Backup, ClusterConnection};
-use super::hunks::diff_hunks;
+use super::hunks::{diff_hunks, diff_lines};
 use super::replay::{read_matching_events, revision_of};
 use super::times::{EventTimes, describe_server_choice, resolve_diff_start, resolve_revision};
 use crate::args::{DiffArgs, Globals};
@@ -511,7 +510,7 @@ pub(crate) fn write_value_diff(before: &[u8], after: &[u8], to: &mut Streams<'_>
             return Ok(writeln!(to.out, "  {}", format_hunks(before, after).join("\n  "))?);
         }
     };
-    for hunk in TextDiff::from_lines(old, new).unified_diff().iter_hunks() {
+    for hunk in diff_lines(old, new).unified_diff().iter_hunks() {
         for change in hunk.iter_changes() {
             let line = change.value().trim_end_matches('\n');
             let line = format!("{}{}", change.tag(), kvd_base::escape::json(line));

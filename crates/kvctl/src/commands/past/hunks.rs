@@ -1,4 +1,4 @@
-//! Finds where two long values differ, so that each difference fits on one line.
+//! Finds where two values differ. Each difference within a long line is shortened to an excerpt:
 //!
 //! ```text
 //! …"port":5432,"mode":"before"}} -> …"port":5432,"mode":"after"}}
@@ -8,7 +8,7 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use kvd_base::amounts::size;
-use similar::{Algorithm, DiffTag, capture_diff_slices_deadline};
+use similar::{Algorithm, DiffTag, TextDiff, capture_diff_slices_deadline};
 
 use crate::commands::output::{excerpt, excerpt_with_limit, fits_in_excerpt};
 
@@ -20,6 +20,15 @@ const HUNK_CHARACTERS_MAX: usize = 200;
 const HUNKS_MAX: usize = 10;
 /// After this time, the diff algorithm gives up on a minimal result and returns larger hunks.
 const DIFF_TIMEOUT: Duration = Duration::from_millis(200);
+/// The same for a diff of lines, whose hunks are printed whole.
+const LINE_DIFF_TIMEOUT: Duration = Duration::from_secs(2);
+/// The default algorithm gives up after 256 edits, so a moved block could hide an edit among false ones.
+const ALGORITHM: Algorithm = Algorithm::RawMyers;
+
+/// Compares two texts line by line.
+pub(crate) fn diff_lines<'a>(before: &'a str, after: &'a str) -> TextDiff<'a, 'a, str> {
+    TextDiff::configure().algorithm(ALGORITHM).timeout(LINE_DIFF_TIMEOUT).diff_lines(before, after)
+}
 
 /// Returns the old and the new text of each difference between two values. Two short values are returned
 /// whole.
@@ -48,7 +57,7 @@ fn differing_ranges(before: &[u8], after: &[u8]) -> Vec<(Range<usize>, Range<usi
     let mut ranges = Vec::<(Range<usize>, Range<usize>)>::new();
     let mut old_at = 0;
     let mut new_at = 0;
-    for operation in capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline) {
+    for operation in capture_diff_slices_deadline(ALGORITHM, &old, &new, deadline) {
         let (tag, old_words, new_words) = operation.as_tag_tuple();
         let old_range = old_at..old_at + count_bytes(&old[old_words]);
         let new_range = new_at..new_at + count_bytes(&new[new_words]);
@@ -101,6 +110,8 @@ fn excerpt_with_context(value: &[u8], part: &Range<usize>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use similar::ChangeTag;
+
     use super::*;
 
     #[test]
@@ -111,6 +122,17 @@ mod tests {
         assert_eq!(hunks.len(), 2, "{hunks:?}");
         assert!(hunks[0].0.contains("ü a=1,ü") && hunks[0].1.contains("ü a=2,ü"), "{hunks:?}");
         assert!(hunks[1].0.ends_with("b=old") && hunks[1].1.ends_with("b=new"), "{hunks:?}");
+    }
+
+    #[test]
+    fn only_the_lines_of_a_moved_block_differ() {
+        let mut lines: Vec<String> = (0..1000).map(|number| format!("line {number}\n")).collect();
+        let before = lines.concat();
+        lines.rotate_left(300);
+        let after = lines.concat();
+        let diff = diff_lines(&before, &after);
+        let changes = diff.iter_all_changes().filter(|change| change.tag() != ChangeTag::Equal);
+        assert_eq!(changes.count(), 600);
     }
 
     proptest::proptest! {
