@@ -1,5 +1,6 @@
 //! Connections with many unary calls: shared routes, turns, the order of polls, and refused gets.
 
+use std::collections::HashSet;
 use std::convert::Infallible;
 use std::future::{Future, Ready, poll_fn, ready};
 use std::pin::Pin;
@@ -530,8 +531,11 @@ async fn stale_gets_are_refused_only_once_one_has_timed_out() {
         assert_eq!(refused > 0, is_refused, "{cancel_at:?}");
         assert_eq!(unstarted, refused + usize::from(cancel_at.is_some()));
         let frames = connection.client.until(|frame| frame.ends(last - 2)).await;
-        let frames_of_get = frames.iter().filter(|frame| frame.stream == last - 2).count();
-        assert_eq!(frames_of_get == 1, is_refused, "only a refusal is a single frame");
+        // Which gets are refused depends on the speed of the machine, so count them.
+        let mut seen_streams = HashSet::new();
+        let first_frames = frames.iter().filter(|frame| seen_streams.insert(frame.stream));
+        let single_frames = first_frames.filter(|frame| frame.ends(frame.stream)).count();
+        assert_eq!(single_frames, refused, "only a refusal is a single frame");
 
         // An earlier timeout does not count against the next burst.
         tokio::time::advance(Duration::from_millis(1)).await;
