@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long a member may log without a pause, or wait for a disk that the test has stalled.
+/// Limits the wait, because a member may log without a pause, or the test may have stalled its disk.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// Waits until the process `pid` has written the lines that it has queued. Returns at once if the process is
