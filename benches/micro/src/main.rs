@@ -131,7 +131,7 @@ impl Handler for Answers {
     }
 
     fn call_fast_path(&self, (): &(), _: Option<Duration>, body: Bytes) -> Self::FastPathFuture {
-        std::future::ready(FastPathResponse::Message(body))
+        std::future::ready(FastPathResponse::Message(body.into()))
     }
 
     fn call(&self, _: Request<Body>) -> Self::CallFuture {

@@ -27,7 +27,7 @@ impl Handler for EchoHandler {
     }
 
     fn call_fast_path(&self, (): &(), _: Option<Duration>, body: Bytes) -> Self::FastPathFuture {
-        ready(FastPathResponse::Message(body))
+        ready(FastPathResponse::Message(body.into()))
     }
 
     fn call(&self, request: Request<Body>) -> Self::CallFuture {
@@ -111,8 +111,8 @@ mod tests {
     use super::*;
 
     /// Header blocks: three requests, which fill and use the dynamic table, trailers, and requests with
-    /// timeouts.
-    const BLOCKS: [&[u8]; 7] = [
+    /// timeouts, overlong timeouts and empty values.
+    const BLOCKS: [&[u8]; 12] = [
         b"\x82\x86\x84\x41\x01x",
         b"\x83\x86\x04\x02/a\x41\x01x\x40\x01n\x01v",
         b"\x83\x86\x84\x0f\x0d\x013\xbe",
@@ -120,6 +120,11 @@ mod tests {
         b"\x83\x86\x84\x40\x0cgrpc-timeout\x021S",
         b"\x83\x86\x84\x40\x0cgrpc-timeout\x022S",
         b"\x83\x86\x84\x00\x0cgrpc-timeout\x023S\xbe",
+        b"\x83\x86\x84\x40\x0cgrpc-timeout\x0a123456789S",
+        b"\x83\x86\x84\x00\x0cgrpc-timeout\x0a987654321S",
+        b"\x83\x86\x84\x00\x0cgrpc-timeout\x0a987654321S\xbe",
+        b"\x83\x86\x84\x40\x01a\x00",
+        b"\x83\x86\x84\x40\x01b\x00",
     ];
 
     fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {

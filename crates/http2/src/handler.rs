@@ -5,15 +5,16 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response};
+use http::{HeaderMap, Request, Response};
 use http_body::Body as HttpBody;
 
 use crate::body::Body;
+use crate::message::MessageBytes;
 
 /// The response to a fast-path call: a unary gRPC call whose small request was buffered whole.
 pub enum FastPathResponse<B> {
     /// A length-prefixed gRPC message. The connection adds the headers and trailers of a successful call.
-    Message(Bytes),
+    Message(MessageBytes),
     /// Any other response, such as an error or a long or compressed message.
     Response(Response<B>),
 }
@@ -58,7 +59,7 @@ pub trait Handler {
     }
 
     /// Reads the value of `grpc-timeout`. With `None`, the call has no deadline.
-    fn parse_timeout(_value: &HeaderValue) -> Option<Duration> {
+    fn parse_timeout(_value: &[u8]) -> Option<Duration> {
         None
     }
 

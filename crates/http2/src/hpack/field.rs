@@ -58,6 +58,19 @@ impl Field {
         (self.name.clone(), self.name_bytes)
     }
 
+    /// Returns true if both are clones of one field, such as an entry of the table. That is cheaper to check
+    /// than equality, which it implies, because each new field allocates its own value.
+    pub(crate) fn is_clone_of(&self, other: &Field) -> bool {
+        let (Some(value), Some(other)) = (&self.value, &other.value) else { return false };
+        !value.is_empty() && std::ptr::eq(value.as_bytes(), other.as_bytes())
+    }
+
+    /// Returns true if this is the regular header `name`.
+    pub(crate) fn has_name(&self, name: &str) -> bool {
+        self.name_bytes == name.len()
+            && matches!(&self.name, FieldName::Header(header) if header.as_str() == name)
+    }
+
     /// Returns the size that counts towards the table's limit and the header list's limit.
     pub(crate) fn size(&self) -> usize {
         self.name_bytes + self.value_bytes + FIELD_OVERHEAD_BYTES

@@ -73,7 +73,7 @@ impl<H: Handler> Session<H> {
         let Some(head) = stream.unstarted_head().filter(|head| head.shared.is_get) else {
             return self.streams.queue_for_poll(slot);
         };
-        let timeout = head.timeout.as_ref().and_then(H::parse_timeout);
+        let timeout = head.parse_timeout::<H>();
         stream.get_times = timeout.map(|timeout| GetTimes { arrived_at: Instant::now(), timeout });
         self.streams.queue_get(slot);
     }

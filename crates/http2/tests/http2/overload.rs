@@ -101,8 +101,8 @@ impl Handler for Recorder {
         head.uri() == "/renew"
     }
 
-    fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
-        Some(Duration::from_secs(value.to_str().ok()?.parse().ok()?))
+    fn parse_timeout(value: &[u8]) -> Option<Duration> {
+        Some(Duration::from_secs(str::from_utf8(value).ok()?.parse().ok()?))
     }
 
     /// Echoes the message. For an empty one, it takes two polls, like a get that waits for its read barrier.
@@ -129,12 +129,15 @@ impl Handler for Recorder {
                 let page = Chunks(vec![vec![0; CHUNK_BYTES].into(); PAGE_CHUNKS]);
                 return Poll::Ready(FastPathResponse::Response(Response::new(page)));
             }
-            Poll::Ready(FastPathResponse::Message(message.clone()))
+            Poll::Ready(FastPathResponse::Message(message.clone().into()))
         }))
     }
 
     fn call(&self, request: Request<Body>) -> Self::CallFuture {
-        let timeout = request.headers().get("grpc-timeout").and_then(Recorder::parse_timeout);
+        let timeout = request
+            .headers()
+            .get("grpc-timeout")
+            .and_then(|value| Recorder::parse_timeout(value.as_bytes()));
         self.0.lock().begun.push((Recorder::route_of(&request), timeout));
         let chunks = if request.uri() == "/renew" { RENEWALS } else { 0 };
         ready(Response::new(Chunks(vec![Bytes::from_static(b"renewed"); chunks])))

@@ -5,10 +5,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use http::{Request, Response};
 use http_body::Frame;
-use kvd_http2::{Body, BodyError, Connection, FastPathResponse, Handler, Options, PREFACE};
+use kvd_http2::{
+    Body, BodyError, Connection, FastPathResponse, Handler, MessageBytes, Options, PREFACE,
+};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 
 /// A timeout that no test reaches, even on a slow machine.
@@ -59,7 +61,12 @@ impl Handler for Echo {
     fn call_fast_path(&self, (): &(), _: Option<Duration>, body: Bytes) -> Self::FastPathFuture {
         Box::pin(async move {
             tokio::task::yield_now().await;
-            FastPathResponse::Message(body)
+            if body.len().is_multiple_of(2) {
+                return FastPathResponse::Message(body.into());
+            }
+            let middle = body.len() / 2;
+            let parts = body.slice(..middle).chain(body.slice(middle..));
+            FastPathResponse::Message(MessageBytes::Parts(Box::new(parts)))
         })
     }
 

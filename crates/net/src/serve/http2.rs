@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::Map;
-use http::{HeaderMap, HeaderValue, Request};
+use http::{HeaderMap, Request};
 use http_body_util::Either;
 use kvd_api::call::{PeerInfo, parse_timeout};
 use kvd_http2::FastPathResponse;
@@ -69,8 +69,8 @@ impl<G: Serve, H: Serve> kvd_http2::Handler for ConnectionHandler<G, H> {
         refusal.into_http::<()>().into_parts().0.headers
     }
 
-    fn parse_timeout(value: &HeaderValue) -> Option<Duration> {
-        parse_timeout(value.as_bytes())
+    fn parse_timeout(value: &[u8]) -> Option<Duration> {
+        parse_timeout(value)
     }
 
     fn call_fast_path(

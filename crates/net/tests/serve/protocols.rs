@@ -159,7 +159,7 @@ struct Echo;
 
 impl FastPathCall for Echo {
     fn start(&self, _: &PeerInfo, _: Option<Duration>, message: Bytes) -> FastPathCallFuture {
-        Box::pin(std::future::ready(kvd_http2::FastPathResponse::Message(message)))
+        Box::pin(std::future::ready(kvd_http2::FastPathResponse::Message(message.into())))
     }
 }
 

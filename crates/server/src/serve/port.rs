@@ -216,7 +216,7 @@ where
             return Box::pin(async move {
                 Ok(match route.reply(peer, timeout, message).await {
                     FastPathResponse::Message(message) => {
-                        unary::whole(None, stream::iter([Ok(message)]))
+                        unary::whole(None, stream::iter([Ok(message.into_bytes())]))
                     }
                     FastPathResponse::Response(response) => response,
                 })

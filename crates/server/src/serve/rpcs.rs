@@ -52,7 +52,7 @@ macro_rules! rpcs {
 rpcs! {
     "etcdserverpb.KV" {
         // The handler refuses linearizable ranges on a learner.
-        unary::handler "Range" User All Agreed kv::range;
+        unary::range_handler "Range" User All Agreed kv::range;
         streams::of_one "RangeStream" User Voters Agreed kv::range_stream;
         unary::handler "Put" User Voters Agreed kv::put;
         unary::handler "DeleteRange" User Voters Agreed kv::delete_range;

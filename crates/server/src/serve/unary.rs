@@ -9,16 +9,18 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::future::{BoxFuture, FutureExt};
 use futures_util::stream::{self, Stream, StreamExt, TryStreamExt};
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response};
 use http_body::Body as HttpBody;
 use http_body_util::{Full, StreamBody};
-use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo, with_deadline};
+use kvd_api::call::{GRPC_PREFIX_BYTES, PeerInfo, grpc_prefix, with_deadline};
 use kvd_api::error::{internal, invalid_protobuf};
-use kvd_http2::FastPathResponse;
+use kvd_api::pb::etcdserverpb::RangeRequest;
+use kvd_api::wire::RangeResponse;
+use kvd_http2::{FastPathResponse, MessageBytes};
 use kvd_member::admission::ClientId;
 use kvd_member::admission::budget::{Purpose, Reservation};
 use kvd_member::limits;
@@ -33,17 +35,21 @@ use super::head::{Head, Host, TXN, deadline_after};
 use super::{incoming, operations, outgoing};
 use crate::services::call::{Call, Requests};
 use crate::services::leader_check::Replies;
-use crate::services::responses::long::{Payload, Pieces};
+use crate::services::responses::layout::field;
+use crate::services::responses::long::{Payload, Pieces, begin_field};
 
 /// A transaction of up to this many bytes is decoded without counting its operations first.
 const SMALL_TXN_BYTES: usize = 512;
+/// A get sends a pair of at least this many bytes by reference. Copying a smaller one is cheaper, and it may
+/// share its buffer with others, which a waiting response would keep in memory.
+const SHARED_PAIR_BYTES_MIN: usize = 8 * 1024;
 
 pub(super) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A response that is ready to be sent.
 pub(super) enum Encoded {
     /// The complete message, including its gRPC prefix.
-    Whole(Bytes),
+    Whole(MessageBytes),
     /// A message that is encoded while it is sent.
     Long(Pieces),
 }
@@ -52,7 +58,7 @@ impl Encoded {
     /// Returns the size of the message in bytes, without the gRPC prefix.
     fn length(&self) -> u64 {
         match self {
-            Encoded::Whole(framed) => (framed.len() - GRPC_PREFIX_BYTES) as u64,
+            Encoded::Whole(framed) => (framed.remaining() - GRPC_PREFIX_BYTES) as u64,
             Encoded::Long(pieces) => pieces.length,
         }
     }
@@ -66,7 +72,7 @@ pub(super) trait Encode {
 
 impl<M: Message> Encode for M {
     fn encode(self) -> Result<Encoded, Status> {
-        Ok(Encoded::Whole(framed(&self)?.into()))
+        Ok(Encoded::Whole(Bytes::from(framed(&self)?).into()))
     }
 }
 
@@ -75,7 +81,7 @@ impl<M: Message> Encode for Payload<M> {
         match self {
             Payload::Whole(message, None) => message.encode(),
             Payload::Whole(message, Some(reservation)) => {
-                Ok(Encoded::Whole(reservation.attach(framed(&message)?)))
+                Ok(Encoded::Whole(reservation.attach(framed(&message)?).into()))
             }
             Payload::Long(pieces) => Ok(Encoded::Long(pieces)),
         }
@@ -90,6 +96,24 @@ fn framed(message: &impl Message) -> Result<Vec<u8>, Status> {
     let mut encode = || outgoing::frame(message, length, &mut framed);
     if length <= limits::PIECE_BYTES { encode() } else { kvd_raft::run_blocking_in_place(encode) }?;
     Ok(framed)
+}
+
+/// Encodes the response of `Range`, without copying its pair if it has only one, and that is large.
+fn encode_range(payload: Payload<RangeResponse>) -> Result<Encoded, Status> {
+    if let Payload::Whole(response, None) = &payload
+        && let [pair] = &response.kvs[..]
+        && pair.len() >= SHARED_PAIR_BYTES_MIN
+        && let Some(prefix) = grpc_prefix(response.encoded_len() as u64)
+    {
+        let mut before = prefix.to_vec();
+        RangeResponse { header: response.header, ..RangeResponse::default() }
+            .encode_raw(&mut before);
+        begin_field(field::KVS, pair.len(), &mut before);
+        let after = RangeResponse { header: None, kvs: Vec::new(), ..*response }.encode_to_vec();
+        let parts = Bytes::from(before).chain(pair.clone()).chain(Bytes::from(after));
+        return Ok(Encoded::Whole(MessageBytes::Parts(Box::new(parts))));
+    }
+    payload.encode()
 }
 
 /// A running service function, which resolves to its encoded response.
@@ -114,12 +138,31 @@ where
     E: Into<Status> + 'static,
     F: Future<Output = Result<A, E>> + Send + 'static,
 {
+    handler_with_encoder(service, A::encode)
+}
+
+pub(super) fn range_handler<F>(service: fn(Call, RangeRequest) -> F) -> Handler
+where
+    F: Future<Output = crate::error::Result<Payload<RangeResponse>>> + Send + 'static,
+{
+    handler_with_encoder(service, encode_range)
+}
+
+fn handler_with_encoder<T, A, E, F>(
+    service: fn(Call, T) -> F,
+    encode: impl Fn(A) -> Result<Encoded, Status> + Copy + Send + Sync + 'static,
+) -> Handler
+where
+    T: Message + Default + Auditable + 'static,
+    A: 'static,
+    E: Into<Status> + 'static,
+    F: Future<Output = Result<A, E>> + Send + 'static,
+{
     let start: Start = Box::new(move |call, message, count| {
         let request = T::decode(message).map_err(|error| invalid_protobuf(&error))?;
         count.note(&call, &request);
         Ok(Box::pin(
-            service(call, request)
-                .map(|answer| answer.map_err(Into::into).and_then(Encode::encode)),
+            service(call, request).map(move |answer| answer.map_err(Into::into).and_then(encode)),
         ))
     });
     Handler {
@@ -272,7 +315,8 @@ impl Route {
     ) -> FastPathResponse<Body> {
         match self.answer(peer.clone(), timeout, message).await {
             Ok(Encoded::Whole(framed))
-                if self.head.encoding.is_none() && framed.len() <= limits::SHORT_RESPONSE_BYTES =>
+                if self.head.encoding.is_none()
+                    && framed.remaining() <= limits::SHORT_RESPONSE_BYTES =>
             {
                 FastPathResponse::Message(framed)
             }
@@ -287,9 +331,10 @@ impl Route {
         let length = answer.length();
         let mut pieces = match answer {
             Encoded::Whole(framed) if self.head.encoding.is_some() => {
-                stream::once(outgoing::compress(ClientId::new(None, peer), framed)).boxed()
+                stream::once(outgoing::compress(ClientId::new(None, peer), framed.into_bytes()))
+                    .boxed()
             }
-            Encoded::Whole(framed) => stream::iter([Ok(framed)]).boxed(),
+            Encoded::Whole(framed) => stream::iter([Ok(framed.into_bytes())]).boxed(),
             Encoded::Long(pieces) => return whole(self.head.encoding, pieces.framed(&resources)),
         };
         if length > limits::SHORT_RESPONSE_BYTES as u64 {
@@ -308,7 +353,7 @@ impl Route {
     ) -> Result<Replies<Bytes>, Status> {
         let message = Incoming::Reading(Box::pin(only(messages)));
         let message = match self.answer(peer, timeout, message).await? {
-            Encoded::Whole(framed) => framed.slice(GRPC_PREFIX_BYTES..),
+            Encoded::Whole(framed) => framed.into_bytes().slice(GRPC_PREFIX_BYTES..),
             Encoded::Long(pieces) => pieces.whole().await?,
         };
         Ok(stream::iter([Ok(message)]).boxed())
@@ -360,5 +405,31 @@ pub(super) async fn only<T>(
     match messages.try_next().await? {
         None => Ok(message),
         Some(_) => Err(internal("More than one request message.")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvd_api::pb::etcdserverpb::ResponseHeader;
+
+    use super::*;
+
+    #[test]
+    fn a_single_large_pair_is_shared_and_the_bytes_stay_the_same() {
+        let large = Bytes::from(vec![7; SHARED_PAIR_BYTES_MIN]);
+        for (kvs, is_shared) in [
+            (vec![large.clone()], true),
+            (vec![large.slice(1..)], false),
+            (vec![large.clone(), large], false),
+        ] {
+            let header = Some(ResponseHeader { revision: 300, ..ResponseHeader::default() });
+            let response = RangeResponse { header, kvs, more: true, count: 200 };
+            let expected = framed(&response).unwrap();
+            let Ok(Encoded::Whole(message)) = encode_range(Payload::Whole(response, None)) else {
+                panic!("the response was not encoded at once");
+            };
+            assert_eq!(matches!(message, MessageBytes::Parts(_)), is_shared);
+            assert_eq!(message.into_bytes(), expected);
+        }
     }
 }

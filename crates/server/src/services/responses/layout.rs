@@ -36,8 +36,8 @@ pub(crate) const AHEAD: usize = 2;
 const PREFERRED_PIECES: usize = 10;
 
 /// Protobuf field numbers from `rpc.proto`.
-mod field {
-    pub(super) const KVS: u32 = 2;
+pub(crate) mod field {
+    pub(crate) const KVS: u32 = 2;
     pub(super) const PREV_KV: u32 = 2;
     pub(super) const PREV_KVS: u32 = 3;
     pub(super) const RESPONSES: u32 = 3;
