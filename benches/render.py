@@ -22,8 +22,8 @@ NODES = ["nodes-500", "nodes-1000", "nodes-2500", "nodes-5000"]
 SURGES = {"puts": "surge", "gets": "surge-get"}
 PAGES = ["README.md", "docs/benchmarks.md"]
 MIB = 1 << 20
-# The CPU rule of docs/sizing.md, 0.2 cores for 1,000 clients, and its safety factor.
-RECOMMENDED_CLIENTS_PER_CORE = 5000
+# The CPU rule of docs/sizing.md, about 0.3 cores for 1,000 clients, and its safety factor.
+RECOMMENDED_CLIENTS_PER_CORE = 3500
 SAFETY_FACTOR = 2
 # A surge whose generator was later than this did not offer its rate.
 GENERATOR_LAG_MS_MAX = 1000
@@ -242,7 +242,8 @@ def go_fleet() -> str:
     runs = select("go-500", "runs")
     peak_mib = pair(select("go-3000", "runs"), "peak_member_bytes", MIB)
     lost_leases = number(sum(run["lost_leases"] for run in runs))
-    return (f"\n\nWith the [recommended CPU](sizing.md#many-clients), 500 clients lost {'no' if lost_leases == '0' else lost_leases} "
+    return (f"\n\nAt {number(runs[0]['clients_per_core'])} clients per core, which is more than "
+            f"[recommended](sizing.md#many-clients), 500 clients lost {'no' if lost_leases == '0' else lost_leases} "
             f"leases in runs with RSA and ECDSA keys ({versions(['go-500'])[0]}). With 3,000 clients and no CPU limit, a "
             f"member's memory peaked at {peak_mib} MiB ({versions(['go-3000'])[0]}).\n")
 
