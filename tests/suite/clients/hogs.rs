@@ -422,11 +422,14 @@ async fn idle_and_unread_streams_are_refused_only_above_the_limit() -> Result<()
     let cluster = Cluster::start(1, &[&format!("--memory-limit={LIMIT}")]).await?;
     let member = &cluster.members[0];
     let mut kv = client(member).await?;
-    kv.put(put(SHORT.0, vec![7; SHORT.1])).await?;
+    // Answers with a single pair would share the stored value, and take no memory.
+    for key in ["halves/1", "halves/2"] {
+        kv.put(put(key, vec![7; SHORT.1 / 2])).await?;
+    }
     let _idle = crowd(member, &some_grpc_calls(20, "KV/Put", &put("a", ""), 1)).await?;
     let partial = some_grpc_calls(1, "KV/Put", &put("a", vec![7; 8_000]), 1);
     let mut sockets = crowd(member, &partial).await?;
-    let calls = some_grpc_calls(50, "KV/Range", &requests::get(SHORT.0), 0);
+    let calls = some_grpc_calls(50, "KV/Range", &requests::range("halves/", "halves0"), 0);
     while !member.log().contains("too many requests") {
         ensure!(sockets.len() < 400, "no stream was refused");
         let mut socket = TcpStream::connect(member.client_address()).await?;
